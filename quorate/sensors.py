@@ -307,11 +307,14 @@ class _RunSensor(Sensor[list["RunDate"]]):
             runs += page.items
         runs = [run for run in runs if run.kind != "triggered"] or runs
         if self._fail_fast and (bad := [run for run in runs if run.status in BAD]):
-            raise NonRetryable(f"Gave up on {self.what}: its status is {bad[0].status}.")
+            raise NonRetryable(
+                f"The sensor stopped waiting for {self.what}, because that run's status is "
+                f"{bad[0].status}."
+            )
         if not runs:
-            raise NotReady("the run has not started")
+            raise NotReady("the schedule's run has not started")
         if unfinished := [run for run in runs if run.status != "completed"]:
-            raise NotReady(f"the run's status is {unfinished[0].status}")
+            raise NotReady(f"the status of the schedule's run is {unfinished[0].status}")
         if not_started:
             raise NotReady(f"the schedule's run of {not_started[0].isoformat()} has not started")
         return runs[::-1]

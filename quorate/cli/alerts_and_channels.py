@@ -30,7 +30,9 @@ def add(verbs: Commands) -> None:
     ask(verbs, "incidents", run_incidents, "list incidents, newest first")
     description = "acknowledge an incident, which stops its reminders and its escalation"
     acknowledge = ask(verbs, "acknowledge", run_acknowledge, description)
-    acknowledge.add_argument("id", help="the incident's id, as `quorate alerts incidents` shows it")
+    acknowledge.add_argument(
+        "id", help="the alert incident's id, as `quorate alerts incidents` shows it"
+    )
     store = ask(verbs, "set", run_set, "create or replace an alert")
     store.add_argument("name")
     store.add_argument("watch", choices=WATCHED)
@@ -66,14 +68,14 @@ def add(verbs: Commands) -> None:
         "--escalate-to",
         scope="alert",
         action="append",
-        help="a channel to notify if nobody acknowledges an incident in time; may be repeated",
+        help="a channel to notify if nobody acknowledges the alert in time; may be repeated",
     )
     option(
         store,
         "--escalate-after",
         scope="alert",
         type=seconds,
-        help="how long an incident may stay unacknowledged before it escalates, e.g. 15min",
+        help="how long the alert may stay unacknowledged before it escalates, e.g. 15min",
     )
     option(
         store,
@@ -85,7 +87,8 @@ def add(verbs: Commands) -> None:
     )
     option(
         store, "--quiet", scope="alert", type=seconds, default=300,
-        help="resolve the incident after the condition has been absent this long (default: 5min)",
+        help="resolve the alert's incident after the condition has been absent this long "
+        "(default: 5min)",
     )  # fmt: skip
     option(
         store,

@@ -65,7 +65,13 @@ def taking(parser: argparse.ArgumentParser) -> None:
             "s3://bucket/key"
         ),
     )
-    option(parser, "--history", scope="backup", action="store_true", help="include finished jobs")
+    option(
+        parser,
+        "--history",
+        scope="backup",
+        action="store_true",
+        help="include finished jobs in the backup",
+    )
 
 
 async def run_take(client: Client, args: argparse.Namespace) -> Shown:

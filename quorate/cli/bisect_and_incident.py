@@ -39,7 +39,8 @@ def add_incident(verbs: Commands) -> None:
     export.add_argument(
         "file",
         nargs="?",
-        help="the file to create, e.g. mail.incident (default: named after the current time)",
+        help="the file for the recording of the cluster's log, e.g. mail.incident (default: "
+        "named after the current time)",
     )
     _add_query_options(export, "incident")
     text = "do not mask payloads, keys, messages and user names"

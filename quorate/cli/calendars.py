@@ -74,9 +74,14 @@ def add(verbs: Commands) -> None:
     )
     file = taken.add_argument_group("with a file")
     file.add_argument(
-        "--only", default="", metavar="TEXT", help="only events whose name contains this text"
+        "--only",
+        default="",
+        metavar="TEXT",
+        help="import only calendar entries whose name contains this text",
     )
-    file.add_argument("--category", default="", help="only events of this category, e.g. Holiday")
+    file.add_argument(
+        "--category", default="", help="import only calendar entries of this category, e.g. Holiday"
+    )
     file.add_argument(
         "--dates",
         choices=("dmy", "mdy"),
@@ -87,12 +92,18 @@ def add(verbs: Commands) -> None:
         "--timezone",
         default="",
         metavar="ZONE",
-        help="the time zone in which events with a time of day are mapped to days",
+        help="the time zone in which calendar entries with a time of day are mapped to days",
     )
     file.add_argument(
-        "--part-days", action="store_true", help="include days that an event covers only in part"
+        "--part-days",
+        action="store_true",
+        help="also import days that a calendar entry covers only in part",
     )
-    file.add_argument("--dry-run", action="store_true", help="show the days, and change nothing")
+    file.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="show the days that would be imported, and change nothing",
+    )
 
 
 async def run_show(client: Client, args: Namespace) -> Shown:
@@ -139,7 +150,10 @@ def run_import(args: Namespace) -> None:
                 f"{given[0]} applies only to importing a file: quorate calendars import NAME FILE"
             )
         if not public:
-            raise UsageError("give a file (ICS or CSV), --country DE or --exchange XNYS")
+            raise UsageError(
+                "the holidays to import need a source: give a file (ICS or CSV), --country DE or "
+                "--exchange XNYS"
+            )
         years = _years(args.years)
         with_client(args, lambda client: _import_public(client, args, years))(args)
         return

@@ -35,7 +35,7 @@ async def run_command(client: Client, args: Namespace) -> Shown:
     view = await client.checkins.get(args.name)
     if view.path is None:
         raise UsageError(
-            "this key may not see the check-in's URL: use a key with the operator role"
+            "your API key may not see the check-in's URL: use a key with the operator role"
         )
     *others, last = (f"{node}{view.path}" for node in client.transport.nodes)
     calls = [*(f"curl -fsS -m 10 {each}" for each in others), f"curl -fsS -m 10 {AGAIN} {last}"]

@@ -31,7 +31,7 @@ def add(verbs: Commands) -> None:
         choices=SENDERS,
         help="the sender's signature scheme: " + "; ".join(SENDERS.values()),
     )
-    store.add_argument("task", help="the task that each delivery starts")
+    store.add_argument("task", help="the task that each webhook delivery starts")
     secret_help = (
         "the signing secret as the sender shows it, secret://NAME, or - to read it from "
         "standard input"
@@ -41,18 +41,19 @@ def add(verbs: Commands) -> None:
         store,
         "--old-secret",
         scope="hook",
-        help="a second secret to accept while the sender rotates secrets",
+        help="a second signing secret to accept while the webhook's sender rotates secrets",
     )
     option(
         store,
         "--event",
         scope="hook",
         action="append",
-        help="accept only this event type, e.g. push or invoice.*",
+        help="accept only webhook deliveries of this event type, e.g. push or invoice.*",
     )
     option(
         store, "--deduplicate-by", scope="hook", choices=("id", "body"), default="id",
-        help="recognise a repeated delivery by its delivery id (default), or by its body alone",
+        help="recognise a repeated webhook delivery by its delivery id (default), or by its body "
+        "alone",
     )  # fmt: skip
     option(
         store, "--headers", scope="hook", action="store_true",

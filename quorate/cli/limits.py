@@ -35,7 +35,7 @@ def add(verbs: Commands) -> None:
     put.add_argument(
         "--weight",
         type=int,
-        help="the relative share in queues that are shared fairly by this key (default: 1)",
+        help="the relative share in queues that are shared fairly by this limit key (default: 1)",
     )
     delete = ask(verbs, "delete", run_delete, "delete a limit")
     pause = ask(
@@ -44,16 +44,17 @@ def add(verbs: Commands) -> None:
     resume = ask(verbs, "resume", run_resume, "resume starting the jobs of one key value")
     breaks = ask(verbs, "breaker", run_break, "open or close the circuit breaker of one key value")
     for parser in (pause, resume, breaks):
-        parser.add_argument("key", help="the name of the key, e.g. customer")
+        parser.add_argument("key", help="the name of the limit key, e.g. customer")
         parser.add_argument("value")
     open_options(breaks)
     option(pause, "--note", scope="queue", help="the reason, which is shown to other users")
     for parser in (put, delete):
-        parser.add_argument("key", help="the name of the key, e.g. customer")
+        parser.add_argument("key", help="the name of the limit key, e.g. customer")
         parser.add_argument(
             "value",
             nargs="?",
-            help="one value of the key; if omitted, the limit applies to each value separately",
+            help="one value of the limit key; if omitted, the limit applies to each value "
+            "separately",
         )
 
 
@@ -64,8 +65,8 @@ async def run_set(client: Client, args: Namespace) -> Shown:
         limits["weight"] = args.weight
     if not any(limits.values()):
         raise UsageError(
-            "these flags would leave the key without any limit: use `quorate limits delete` to "
-            "remove its limits"
+            "these flags set no limit for the limit key, so nothing was changed: use `quorate "
+            "limits delete` to remove its limits"
         )
     view = await client.limits.set(args.key, args.value, **limits)
     share = [f"has a weight of {view.weight}"] if view.weight else []

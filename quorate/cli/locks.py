@@ -35,7 +35,7 @@ def add(verbs: Commands) -> None:
         verbs, "resize", run_resize, "set how many owners may hold a lock at once (semaphore)"
     )
     resize.add_argument("name")
-    resize.add_argument("size", type=int, help="the maximum number of owners")
+    resize.add_argument("size", type=int, help="how many owners may hold the lock at once")
 
 
 async def run_resize(client: Client, args: Namespace) -> Shown:

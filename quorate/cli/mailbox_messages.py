@@ -133,5 +133,5 @@ async def run_state(client: Client, args: Namespace) -> Shown:
         return rows((await client.messages.mailbox(_address(args))).state, STATE_COLUMNS)
     view = await client.messages.published(_address(args), args.name, wait=args.wait or 0)
     if view.published_at is None:
-        raise NotFound(f"The function has not published a state named {args.name!r}.")
+        raise NotFound(f"The durable function has not published a value named {args.name!r}.")
     return _value(view.payload)

@@ -62,7 +62,7 @@ def add(verbs: Commands) -> None:
     for parser in (share, stick):
         parser.add_argument("name")
         parser.add_argument(
-            "key", help="the name of the key, e.g. customer, or none to turn this off"
+            "key", help="the name of the limit key, e.g. customer, or none to turn this off"
         )
     order = ask(verbs, "order", run_order, "set the order in which a queue's jobs start")
     order.add_argument("name")
@@ -210,7 +210,7 @@ async def run_order(client: Client, args: Namespace) -> Shown:
     if args.by_deadline is not None:
         changes["by_deadline"] = args.by_deadline == "yes"
     if not changes:
-        raise UsageError("no order was chosen: give --aging or --by-deadline")
+        raise UsageError("no order was chosen for the queue's jobs: give --aging or --by-deadline")
     view = await client.queues.change(args.name, **changes)
     how = [
         f"a waiting job's priority rises by one level every {view.aging_seconds:g} s"
@@ -281,7 +281,8 @@ def open_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "state",
         choices=("open", "close"),
-        help="open holds jobs back and tries one at a time until one succeeds; close releases them",
+        help="`open` the circuit breaker to hold jobs back and try one at a time until one "
+        "succeeds; `close` it to release them",
     )
     option(parser, "--note", scope="queue", help="the reason, which is shown to other users")
 

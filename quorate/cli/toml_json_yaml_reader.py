@@ -55,4 +55,4 @@ def _reject_duplicates(pairs: list[tuple[str, Any]]) -> None:
     names = [name for name, _ in pairs]
     if len(set(names)) < len(names):
         duplicate = next(name for name in names if names.count(name) > 1)
-        raise ValueError(f"the name {duplicate!r} appears twice in one object")
+        raise ValueError(f"the field name {duplicate!r} appears twice in one JSON object")

@@ -59,7 +59,8 @@ def run_rehearse(args: argparse.Namespace) -> int:
     """Runs `quorate rehearse`. The exit code is 0 only if all results were equal."""
     if args.data and args.seconds:
         raise UsageError(
-            "--for follows a running cluster, but --data reads stored files: give only one of them"
+            "a rehearsal either follows a running cluster (--for) or reads stored files "
+            "(--data): give only one of them"
         )
     if args.release is not None:
         return _run_other_release(args)

@@ -48,7 +48,7 @@ def _loader() -> Any:
                 duplicate = next(name for name in names if names.count(name) > 1)
                 line = node.start_mark.line + 1
                 raise ValueError(
-                    f"the name {duplicate!r} appears twice in one object (line {line})"
+                    f"the field name {duplicate!r} appears twice in one YAML mapping (line {line})"
                 )
             return super().construct_mapping(node, deep)
 

@@ -185,8 +185,8 @@ class Batched(Executor):
                 else type(results).__name__
             )
             raise TypeError(
-                f"{self._task_name} got a batch of {len(given)} and returned {what}: return a list "
-                "with a result for each, or nothing"
+                f"the batch task {self._task_name} got {len(given)} jobs and returned {what}: "
+                "return a list with one result for each job, or nothing"
             )
         return [results[0]] * len(members) if latest else results
 

@@ -246,7 +246,9 @@ def require_limits(
         return why if ended.returncode else ""
 
     if why := trial(None) if setup is None else setup.probe(trial):
-        raise ValueError(f"this system cannot limit jobs as asked: {why}")
+        raise ValueError(
+            f"the worker's sandbox or resource limits for jobs do not work on this system: {why}"
+        )
     return setup
 
 

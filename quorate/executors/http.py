@@ -138,7 +138,8 @@ class Http(Executor):
             text = masked(f"{method} {asked.url}: {error}")
             if isinstance(error, NotReadable) and method in ("POST", "PATCH"):
                 raise HttpRefused(
-                    f"{text}; not sent again, because the server has already received the request"
+                    f"{text}; the job is not retried, because the server has already received the "
+                    "request"
                 ) from error
             raise HttpFailed(text) from error
         context.log(f"{asked.method} {masked(asked.url)} -> {answer.status}")

@@ -179,7 +179,10 @@ class SandboxSetup:
     def log(self) -> None:
         """Logs what the sandbox enforces, and warns of what it cannot."""
         enforced, gaps = self.describe()
-        rest = "; without --sandbox-cgroup, memory is limited per process and processes are not"
+        rest = (
+            "; without --sandbox-cgroup, a memory limit applies to each process separately, "
+            "and the number of processes is unlimited"
+        )
         logger.info("the sandbox restricts %s%s", ", ".join(enforced), rest * (not self.has_cgroup))
         if gaps:
             logger.warning("on this system, a job in the sandbox can still %s", ", ".join(gaps))
@@ -192,8 +195,8 @@ def _landlock_version() -> int:
         return sandbox.landlock_version()
     except OSError as error:
         raise ValueError(
-            f"this system cannot limit jobs as asked: {error.strerror}. The sandbox needs Linux "
-            "5.13 or later with Landlock enabled"
+            f"the worker's sandbox does not work on this system: {error.strerror}. The sandbox "
+            "needs Linux 5.13 or later with Landlock enabled"
         ) from None
 
 

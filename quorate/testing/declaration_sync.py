@@ -28,7 +28,11 @@ async def declare(app: Scheduler, client: Client) -> None:
             if (found := options_of(task)) != NO_OPTIONS:
                 options.append((name, found))
         except (QuorateError, msgspec.ValidationError, TypeError, ValueError) as error:
-            logger.error("the options of task %s cannot be declared: %s", name, error)
+            logger.error(
+                "the options of task %s could not be stored in the in-memory test cluster: %s",
+                name,
+                error,
+            )
     for start in range(0, len(options), TASKS_AT_ONCE):
         some = dict(options[start : start + TASKS_AT_ONCE])
         for refused in (await client.task_names.declare(some, queues=["*"])).refused:
@@ -38,5 +42,9 @@ async def declare(app: Scheduler, client: Client) -> None:
             rule = reaction.rule()
             await client.rules.set(reaction.name, rule.event, rule.job, rule.when)
         except QuorateError as error:
-            logger.error("the declared event rule %s is not stored: %s", reaction.name, error)
+            logger.error(
+                "the declared event rule %s could not be stored in the in-memory test cluster: %s",
+                reaction.name,
+                error,
+            )
     await declaration_sync._bring_templates(app, client)

@@ -106,8 +106,9 @@ class Interruptions:
                 return self._expected  # That error must be fixed first.
             for submitted in self._stub.recorder.submitted if store.ended else ():
                 raise NotDurable(
-                    f"{submitted} between steps, so every attempt submits it again: "
-                    "submit it in a step, give it a key, or wait for it with ctx.call"
+                    f"{submitted} outside any step, so the durable function submits that job "
+                    "again each time it resumes: submit it in a step, give it a unique key, or "
+                    "use ctx.call"
                 )
             for snapshot in _spread(store.snapshots):
                 await self._interrupt(snapshot)
@@ -162,7 +163,8 @@ class Interruptions:
                 return await self._run(stub)
         except TimeoutError:
             raise NotDurable(
-                f"task {self._task.name} does not finish within {END_SECONDS:g} s {when}"
+                f"the durable function {self._task.name} does not finish within {END_SECONDS:g} s "
+                f"{when}"
             ) from None
 
     def _difference(self, outcome: Outcome, again: Script | None, store: MemoryStore) -> str:
@@ -208,7 +210,7 @@ class Interruptions:
             if difference := self._difference(outcome, stub.recorder.script, store):
                 raise NotDurable(_explained(self._task.name, when, difference, {}))
             return
-        raise NotDurable(f"{self._task.name} does not finish {when}")
+        raise NotDurable(f"the durable function {self._task.name} does not finish {when}")
 
 
 def _spread(snapshots: Sequence[Snapshot]) -> Sequence[Snapshot]:

@@ -418,7 +418,8 @@ class FakeCluster:
             return response
         job = self._known[int(job_id)]
         raise QuorateError(
-            f"job {job.id} ({job.name}) has not replied or published yet. It {self._obstacle(job)}"
+            f"job {job.id} ({job.name}) has not replied to the message or published the value "
+            f"yet. It {self._obstacle(job)}"
         )
 
     def _step_obstacle(self, step: Mapping[str, Any]) -> str:

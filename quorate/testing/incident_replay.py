@@ -27,4 +27,7 @@ def check_incident(file: str | os.PathLike[str]) -> None:
     if done.returncode:
         with redirect_stdout(io.StringIO()) as report:
             show_replay(json.loads(done.stdout))
-        raise AssertionError(f"the recorded problem still occurs:\n{report.getvalue()}")
+        raise AssertionError(
+            "the problem recorded by `quorate incident export` still occurs when its log is "
+            f"replayed:\n{report.getvalue()}"
+        )

@@ -83,7 +83,7 @@ async def test_one_of_them_may_fail(app: Scheduler) -> None:
         with pytest.raises(JobFailed, match="3 is odd"):
             await second.result(60)
         for job in await lose.submit_many([1, 2]):
-            with pytest.raises(JobFailed, match="batch of 2 and returned 1 results"):
+            with pytest.raises(JobFailed, match="got 2 jobs and returned 1 results"):
                 await job.result(60)
 
 

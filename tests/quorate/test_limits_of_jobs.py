@@ -166,7 +166,7 @@ async def test_built_in_tasks_can_be_switched_off(
         ({"built_in_queues": {"http": "ops"}}, "a list of at least one name"),
         ({"built_in_queues": {"http": ["ops"]}, "without": ["http"]}, "is switched off"),
         ({"process_jobs_max": -1}, "must be 0 (never) or more"),
-        ({"limits": JobLimits(memory_bytes=1)}, "this system cannot limit jobs as asked"),
+        ({"limits": JobLimits(memory_bytes=1)}, "limits for jobs do not work on this system"),
     ],
 )
 def test_what_makes_no_sense_is_refused_before_a_job_comes(

@@ -81,4 +81,4 @@ async def test_a_retry_may_ask_for_a_release(capsys: pytest.CaptureFixture[str])
             assert shown["requires"] == {RELEASE: "5d3e"}
             retry[2:3] = ["--queue", "default"]
             assert await asyncio.to_thread(main, retry) == 2
-            assert "--release requires job ids" in capsys.readouterr().err
+            assert "--release works only when you retry jobs by id" in capsys.readouterr().err

@@ -146,7 +146,7 @@ def test_show_says_whose_it_is_and_how_long(made: Path, capsys: pytest.CaptureFi
     assert json.loads(run(capsys, "show", str(made / "ca.crt"))[1])["authority"] is True
     code, text = run(capsys, "show", str(made / "ca.key"))
     assert code == 2
-    assert "not a certificate" in text
+    assert "does not contain a certificate" in text
 
 
 def test_file_names_hold_no_surprises() -> None:

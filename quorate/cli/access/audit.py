@@ -40,7 +40,10 @@ def add(verbs: Commands) -> None:
         "show the former definitions of deleted schedules and calendars",
     )
     deleted.add_argument(
-        "--limit", type=int, default=500, help="how many recent changes to search (default: 500)"
+        "--limit",
+        type=int,
+        default=500,
+        help="how many recent audit log entries to search for deletions (default: 500)",
     )
     verify = leaf(verbs, "verify", run_verify, "check that no entry is missing or was altered")
     for parser in (export, verify):

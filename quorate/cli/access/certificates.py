@@ -77,7 +77,7 @@ def issue(authority: Pair, nodes: Sequence[str], names: Sequence[str], validity:
     until = datetime.now(UTC) + validity
     if until > authority.certificate.not_valid_after_utc:
         raise UsageError(
-            "the certificate authority is valid until "
+            "the new certificate would outlive its certificate authority, which is valid until "
             f"{authority.certificate.not_valid_after_utc:%Y-%m-%d} only: choose fewer --days, or "
             "make a new authority"
         )
@@ -102,7 +102,9 @@ def read_certificate(pem: bytes) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(pem)
     except ValueError:
-        raise UsageError("the file is not a certificate in PEM format") from None
+        raise UsageError(
+            "the certificate file does not contain a certificate in PEM format"
+        ) from None
 
 
 def read_authority(certificate_pem: bytes, key_pem: bytes) -> Pair:

@@ -58,36 +58,40 @@ QUEUES_SHOWN = 10
 def add(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     init = leaf(verbs, "init", run_init, "require API keys from now on, and print the first key")
-    init.add_argument("--name", help="the name of the key's owner")
+    init.add_argument("--name", help="the name of the API key's owner")
     init.add_argument(
         "--grace",
         type=seconds,
-        help="how long requests without a key may still submit and run jobs (default: 1h if "
+        help="how long requests without an API key may still submit and run jobs (default: 1h if "
         "workers are registered, else 0)",
     )
     ask(verbs, "status", run_status, "show whether keys are required, and which key you are using")
     ask(verbs, "close", run_close, "end the grace period, so that every request needs a key")
     ask(verbs, "list", run_list, "list the keys")
     create = leaf(verbs, "create", run_create, "create a key and print it")
-    create.add_argument("name", help="the name of the key's owner")
+    create.add_argument("name", help="the name of the API key's owner")
     create.add_argument("--role", choices=ROLES, required=True)
     create.add_argument(
         "--tenant",
         help=(
-            "restrict the key to this tenant, which has its own namespace and cannot see other "
-            "tenants"
+            "restrict the API key to this tenant, which has its own namespace and cannot see "
+            "other tenants"
         ),
     )
-    create.add_argument("--queues", help="restrict the key to these queues, separated by commas")
     create.add_argument(
-        "--expires", type=seconds, help="how long the key is valid, e.g. 90d (default: no expiry)"
+        "--queues", help="restrict the API key to these queues, separated by commas"
+    )
+    create.add_argument(
+        "--expires",
+        type=seconds,
+        help="how long the API key is valid, e.g. 90d (default: no expiry)",
     )
     create.add_argument(
         "--payloads",
         choices=("yes", "no"),
         help=(
-            "whether the key may see payloads, outputs and logs (default: no for viewers and "
-            "operators)"
+            "whether the API key may see payloads, outputs and logs (default: no for viewers "
+            "and operators)"
         ),
     )
     ask(verbs, "tenants", run_tenants, "list the tenants with their quotas and usage")
@@ -115,7 +119,7 @@ def add(verbs: Commands) -> None:
     encrypt = leaf(
         verbs, "encrypt", run_encrypt, "encrypt the payloads, outputs and logs of a tenant's jobs"
     )
-    encrypt.add_argument("--off", action="store_true", help="stop encrypting new data")
+    encrypt.add_argument("--off", action="store_true", help="stop encrypting the tenant's new data")
     delete = ask(
         verbs, "delete", run_delete, "delete a tenant: its keys, secrets, settings and jobs"
     )
@@ -126,12 +130,12 @@ def add(verbs: Commands) -> None:
         "--overlap",
         type=seconds,
         default=86_400.0,
-        help="how long the old secret stays valid (default: 1d)",
+        help="how long the API key's old secret stays valid (default: 1d)",
     )
     login.add(verbs)
     revoke = ask(verbs, "revoke", run_revoke, "revoke a key immediately")
     for parser in (rotate, revoke):
-        parser.add_argument("id", help="the key's id, as `quorate access list` shows it")
+        parser.add_argument("id", help="the API key's id, as `quorate access list` shows it")
 
 
 def _or_none(kind: Callable[[str], int]) -> Callable[[str], int | None]:

@@ -64,7 +64,7 @@ def add(verbs: Commands) -> None:
         "--session",
         type=seconds,
         default=43_200.0,
-        help="how long an issued key is valid (default: 12h)",
+        help="how long an API key from `quorate login` is valid (default: 12h)",
     )
     sign_on.add_argument("--delete", action="store_true", help="delete the sign-on provider")
 
@@ -141,7 +141,10 @@ async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
         await client.access.delete_sign_on(args.name)
         return done(f"sign-on provider {args.name} is deleted", {"name": args.name})
     if not (args.issuer and args.client_id and args.allow):
-        raise UsageError("give --issuer, --client-id and --allow, or --delete")
+        raise UsageError(
+            "to set a sign-on provider, give --issuer, --client-id and --allow; to remove it, "
+            "give --delete"
+        )
     sign_on = SignOn(
         issuer=args.issuer,
         client_id=args.client_id,

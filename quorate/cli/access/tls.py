@@ -43,7 +43,7 @@ def add(verbs: Commands) -> None:
         scope="tls",
         type=_days,
         default=CA_DAYS,
-        help=f"how many days the authority is valid (default: {CA_DAYS})",
+        help=f"how many days the certificate authority is valid (default: {CA_DAYS})",
     )
     cert = leaf(verbs, "cert", run_cert, "issue the certificate of a node", ["--json"])
     option(

@@ -83,7 +83,10 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
         events = [*events_of(calendars, wanted, this_year, notes)]
     else:
         if any(text.lstrip()[:1] == "<" for text in texts):
-            raise CalendarRefused("this is a web page: download the calendar that it links to")
+            raise CalendarRefused(
+                "the file is a web page, not a calendar: download the ICS or CSV file that it "
+                "links to"
+            )
         from .csv_holidays import events_of as events_of_table
 
         events = [event for text in texts for event in events_of_table(text, wanted.dates)]

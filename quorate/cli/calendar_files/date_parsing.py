@@ -104,8 +104,8 @@ def read_clock(text: str) -> time | None:
         hour = hour % 12 + 12 * (half[0] == "p")
     if (found[4] or "").upper() in ("Z", "UTC") and (hour or minute):
         raise CalendarRefused(
-            f"{text!r} is a time in UTC, and which day that is depends on the time zone: export "
-            "local dates"
+            f"{text!r} is a time in UTC, so its date depends on the time zone: export the "
+            "calendar again with local dates"
         )
     return time(hour, minute) if hour < 24 and minute < 60 else None
 

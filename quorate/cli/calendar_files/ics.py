@@ -182,8 +182,9 @@ def _local(moment: datetime, own_zone: tzinfo | None, zone: tzinfo | None, label
     if own_zone is None and moment.utcoffset() == timedelta() and _is_utc(moment):
         if zone is None:
             raise CalendarRefused(
-                f"{label or 'an event'} begins at {moment:%Y-%m-%d %H:%M} UTC, and which day that "
-                "is depends on the time zone: pass --timezone Europe/Berlin"
+                f"{label or 'a calendar entry'} begins at {moment:%Y-%m-%d %H:%M} UTC, so the "
+                "date of this holiday depends on the time zone: pass yours, e.g. --timezone "
+                "Europe/Berlin"
             )
         own_zone = zone
     return (moment.astimezone(own_zone) if own_zone else moment).replace(tzinfo=None)

@@ -138,7 +138,9 @@ class Command:
         for name in _PLACE.findall(text):
             if name not in PLACES:
                 known = ", ".join(f"{{{each}}}" for each in PLACES)
-                raise UsageError(f"--command has {{{name}}}, and only {known} can be filled in")
+                raise UsageError(
+                    f"--command contains the unknown placeholder {{{name}}}: use only {known}"
+                )
 
     def words(self, texts: Mapping[str, str]) -> list[str]:
         return [_PLACE.sub(lambda place: texts[place[1]], word) for word in self._words]

@@ -29,12 +29,14 @@ def add(verbs: Commands) -> None:
         verbs, "add", run_add, "make an unused cluster a cell, or register a cell's new addresses"
     )
     adding.add_argument("name")
-    adding.add_argument("urls", help="API URLs of the cluster, separated by commas; one is enough")
+    adding.add_argument(
+        "urls", help="API URLs of the cell's nodes, separated by commas; one is enough"
+    )
     option(
         adding,
         "--its-key-file",
         scope="cells",
-        help="file with an admin key of that cluster, if it does not accept your key",
+        help="file with an admin API key of the cluster to add, if it does not accept your key",
     )
     removing = ask(verbs, "remove", run_remove, "remove a cell in which no tenant lives")
     removing.add_argument("name")
@@ -44,11 +46,13 @@ def add(verbs: Commands) -> None:
     split = ask(verbs, "split", run_split, "move tenants into a new cell while they work")
     split.add_argument(
         "name",
-        help="the cell in which the tenants live; without other options, show its current split",
+        help="the cell to split; without other options, show the progress of its current split",
     )
     split.add_argument("--into", metavar="NAME", help="the name of the new cell")
     split.add_argument("--tenants", help="the tenants that move, separated by commas")
-    split.add_argument("--members", help="Raft addresses of the new nodes, separated by commas")
+    split.add_argument(
+        "--members", help="Raft addresses of the new cell's nodes, separated by commas"
+    )
     split.add_argument(
         "--cancel", action="store_true", help="cancel a split whose tenants have not moved yet"
     )

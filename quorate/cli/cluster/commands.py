@@ -88,8 +88,8 @@ def add(verbs: Commands) -> None:
         scope="overload",
         choices=("auto", "0", "1", "2", "3"),
         help=(
-            "force a stage: 1 holds back priorities 8 to 10, 2 also slows queries of "
-            "finished jobs, 3 refuses new jobs; auto lets the leader decide"
+            "force a load shedding stage: 1 holds back priorities 8 to 10, 2 also slows queries "
+            "of finished jobs, 3 also refuses new jobs; auto lets the leader decide"
         ),
     )
     clock = ask(

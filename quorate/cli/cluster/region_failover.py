@@ -50,18 +50,27 @@ def add(verbs: Commands) -> None:
         verbs, "failover", run_failover, "make the standby the primary, because the primary is lost"
     )
     for parser in (planned, forced):
-        parser.add_argument("--to", required=True, metavar="REGION", help="the standby's region")
+        parser.add_argument(
+            "--to",
+            required=True,
+            metavar="REGION",
+            help="the standby region that becomes the primary",
+        )
     text = "how long to wait; the cluster continues the switchover afterwards (default: 60)"
     option(planned, "--timeout", scope="switchover", type=seconds, default=60.0, help=text)
     forced.add_argument(
         "--force",
         action="store_true",
-        help="fail over although the region is not the designated successor, lacks encryption "
-        "keys, or this command still reaches the primary and there is no lease; if two regions "
-        "fail over, both run jobs until the network is back",
+        help="fail over even if the region is not the designated successor or lacks encryption "
+        "keys, or if the primary is reachable from here and has no standby lease; two "
+        "regions may then both run jobs",
     )
     lease = ask(verbs, "lease", run_lease, "stop the primary whenever the standby falls behind")
-    lease.add_argument("period", help="how far the standby may fall behind, e.g. 30s; or off")
+    lease.add_argument(
+        "period",
+        help="how far the standby region may fall behind before the primary stops, e.g. 30s; or "
+        "off",
+    )
     lost = leaf(verbs, "lost", run_lost, "list and recover the jobs that a failover has lost")
     lost.add_argument(
         "--data",
@@ -70,7 +79,11 @@ def add(verbs: Commands) -> None:
         metavar="FOLDER",
         help="the data folder of a node of the old primary; repeat it for every such folder",
     )
-    lost.add_argument("--export", metavar="FILE", help="write the jobs to a new file, one per line")
+    lost.add_argument(
+        "--export",
+        metavar="FILE",
+        help="write the jobs that the failover lost to a new file, one per line",
+    )
     text = "write the workflows to a new file, one per line"
     lost.add_argument("--export-workflows", metavar="FILE", help=text)
     text = "submit the jobs and the workflows to the cluster"
@@ -78,7 +91,8 @@ def add(verbs: Commands) -> None:
     lost.add_argument(
         "--with-finished",
         action="store_true",
-        help="also export and submit the jobs and workflows that the old primary had finished",
+        help="also export and resubmit lost jobs and workflows that the old primary region had "
+        "already finished",
     )
     option(
         lost,

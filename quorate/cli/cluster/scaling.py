@@ -34,9 +34,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         scope="scaling",
         required=True,
         help=(
-            "the command, run without a shell, e.g. './scale.sh {pool} {workers}'. {workers} "
-            "is the target size, and may be passed repeatedly. {released} lists the draining "
-            "workers, separated by commas"
+            "the command that resizes a pool, run without a shell, e.g. './scale.sh {pool} "
+            "{workers}'. {workers} is the target size; the same size may come twice. {released} "
+            "lists the draining workers, separated by commas"
         ),
     )
     option(
@@ -94,7 +94,10 @@ def run_actuator(args: argparse.Namespace) -> int:
     if not 0 <= args.min <= args.max:
         raise UsageError("the number of workers in --min must be from 0 to --max")
     if args.step < 0 or not args.every:
-        raise UsageError("--step must not be negative, and --every must not be 0")
+        raise UsageError(
+            "the autoscaler's --step must not be negative, and its polling interval --every must "
+            "not be 0"
+        )
     words = Command(args.command)
     try:
         minimums = parse_minimums(args.min_at or (), args.timezone)

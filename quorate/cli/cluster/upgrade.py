@@ -33,7 +33,7 @@ def add(verbs: Commands) -> None:
         "--dry-run",
         scope="upgrade",
         action="store_true",
-        help="only check whether all nodes are ready",
+        help="only check whether all nodes are ready for the new feature level",
     )
 
 

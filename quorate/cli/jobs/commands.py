@@ -107,7 +107,7 @@ def add(verbs: Commands) -> None:
     )
     retry.add_argument("--from", dest="from_step", metavar="STEP", help=from_step)
     retry.add_argument(
-        "--release", help="with ids: run on workers of this release (default: any release)"
+        "--release", help="with job ids: retry on workers of this release (default: any release)"
     )
     steps.failed_steps_option(retry)
     steps.add(verbs)
@@ -288,7 +288,7 @@ def run_retry(args: argparse.Namespace) -> int:
         is_filter = any(getattr(args, name.replace("-", "_")) for name in names)
         return steps.retry_from(args, "" if is_filter else args.from_step)
     if args.release is not None and not args.ids:
-        raise UsageError("--release requires job ids")
+        raise UsageError("--release works only when you retry jobs by id, not with a filter")
     return _act(args, "retry", "retried")
 
 

@@ -78,7 +78,9 @@ def _costs_of(texts: list[str] | None) -> dict[str, int] | None:
     try:
         return {name: int(text) for name, text in pairs.items()} if pairs else None
     except ValueError:
-        raise UsageError("--cost takes a key and a whole number: api=1500") from None
+        raise UsageError(
+            "--cost takes the name of a limit key and a whole number: api=1500"
+        ) from None
 
 
 def _labels_of(texts: list[str] | None, flag: str) -> dict[str, str] | None:

@@ -32,8 +32,8 @@ def failed_steps_option(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--failed-steps",
         choices=("repeat", "keep"),
-        help="if a function ran further steps after a failed one: run the failed step again, or "
-        "keep its failure and continue after it",
+        help="if a durable function continued after a failed step: `repeat` runs that step again "
+        "in the retry, and `keep` keeps its failure",
     )
 
 

@@ -31,8 +31,8 @@ def add(parser: argparse.ArgumentParser) -> None:
     )
     option(
         parser, "--cells", scope="dev", type=int, default=1,
-        help="how many such clusters to start as cells, which share API keys and one address "
-        "(default: 1)",
+        help="how many cells to start; each is a cluster, and they share API keys and one "
+        "address (default: 1)",
     )  # fmt: skip
     option(parser, "--workers", type=int, default=2, help="how many workers to start (default: 2)")
     option(parser, "--slots", type=int, help="how many jobs each worker runs at once (default: 16)")

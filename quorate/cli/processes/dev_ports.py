@@ -54,7 +54,10 @@ def first_free(first: int, count: int) -> list[int]:
         ports = [base + index for index in range(count)]
         if not _taken(ports):
             return ports
-    raise UsageError(f"found no {count} consecutive free ports starting at {first}")
+    raise UsageError(
+        f"found no range of {count} free ports for the local cluster at or above {first}: choose "
+        "other ports with --http-base or --raft-base"
+    )
 
 
 def _require_free(base: int, count: int, flag: str) -> list[int]:

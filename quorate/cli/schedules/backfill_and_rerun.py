@@ -48,8 +48,8 @@ def add(verbs: Commands) -> None:
     of_backfill(
         "--max-parallel",
         type=int,
-        help="the maximum number of runs at a time (default: 10; 1 for jobs between two "
-        "timestamps)",
+        help="the maximum number of backfill runs at a time (default: 10; 1 if the schedule "
+        "starts single jobs and FROM and TO are timestamps)",
     )
     of_backfill("--newest-first", action="store_true", help="begin with the last date")
     of_backfill(
@@ -60,9 +60,15 @@ def add(verbs: Commands) -> None:
         choices=flags.OVERLAPS,
         help="use this overlap policy for the backfill's runs, instead of --max-parallel",
     )
-    of_backfill("--per-minute", type=int, help="the maximum number of starts per minute")
+    of_backfill(
+        "--per-minute", type=int, help="the maximum number of backfill runs to start per minute"
+    )
     of_backfill("--note", help="the reason for the backfill")
-    of_backfill("--dry-run", action="store_true", help="only list the runs")
+    of_backfill(
+        "--dry-run",
+        action="store_true",
+        help="list the runs that the backfill would start, and start none",
+    )
     of_backfill(
         "--wait",
         action="store_true",
@@ -83,7 +89,7 @@ def add(verbs: Commands) -> None:
     stop.add_argument("number", type=int)
     option(
         stop, "--cancel-runs", scope="backfill", action="store_true",
-        help="also cancel the runs that have started",
+        help="also cancel the backfill's runs that have already started",
     )  # fmt: skip
     dates = ask(verbs, "dates", run_dates, "list a schedule's runs by date, newest first")
     dates.add_argument("id")
@@ -92,7 +98,7 @@ def add(verbs: Commands) -> None:
     option(dates, "--status", scope="dates", choices=STATUSES, help="only runs with this status")
     option(
         dates, "--limit", scope="dates", type=int,
-        help="the maximum number of rows (default: 50; with FROM, all)",
+        help="the maximum number of rows (default: 50, or all rows if a FROM date is given)",
     )  # fmt: skip
 
 

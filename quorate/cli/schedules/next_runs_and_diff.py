@@ -34,7 +34,8 @@ def add(verbs: Commands) -> None:
         preview,
         "--id",
         scope="schedule",
-        help="the schedule id, which seeds --jitter and H in cron",
+        help="the id that the schedule would have; its random offsets (--jitter, and H in cron) "
+        "depend on the id",
     )
     flags.add_timing(preview)
     for parser in (following, preview):

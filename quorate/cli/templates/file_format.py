@@ -122,8 +122,8 @@ def write(folder: Path, name: str, content: bytes, there: Sequence[TemplateFile]
         file = folder / file_of(name)
         if file.exists():
             raise ValueError(
-                f"the template cannot be exported, because {file} holds something else: nothing "
-                "was written"
+                f"the template cannot be exported, because {file} exists and holds something "
+                "else: that file was not overwritten"
             )
     elif before.digest == digest_of(content):
         return "same"
@@ -132,9 +132,9 @@ def write(folder: Path, name: str, content: bytes, there: Sequence[TemplateFile]
         is_alone = sum(each.file == file for each in there) == 1
         if file.suffix.lower() != ".json" or not is_alone:
             raise ValueError(
-                f"the file {file} has a different definition and cannot be rewritten, because it "
-                "is not JSON or holds other templates too: remove the template from it to export "
-                "the template to its own file"
+                f"the file {file} has a different definition of the template, and the export "
+                "cannot update it, because it is not JSON or holds other templates too: remove "
+                "the template from that file and export again"
             )
     file.write_text(text_of(name, content), encoding="utf-8", newline="\n")
     return "new" if before is None else "changed"

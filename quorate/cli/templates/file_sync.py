@@ -52,7 +52,7 @@ def add(verbs: Commands) -> None:
             "--reason",
             scope=SCOPE,
             default="",
-            help="the reason, which is recorded in the history",
+            help="the reason, which is recorded in the template's history",
         )
         parser.add_argument(
             "--if-version",
@@ -196,8 +196,8 @@ async def _export(
         view = await client.templates.get(name)
         if client.transport.hides_payloads:
             raise UsageError(
-                "this key may not see payloads, so the files would be incomplete: use a key "
-                "that may"
+                "your API key may not see payloads, so the exported templates would be "
+                "incomplete: use a key that may"
             )
         content = file_format.content_in(to_builtins(view))
         try:

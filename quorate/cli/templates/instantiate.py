@@ -65,7 +65,7 @@ def run_run(args: argparse.Namespace) -> int:
     """Runs `quorate templates run`."""
     given = dict(_pair(text) for text in args.values)
     if len(given) < len(args.values):
-        raise UsageError("a parameter is given twice")
+        raise UsageError("a template parameter is given twice: give each NAME=VALUE only once")
     return with_client(args, lambda client: _run(client, args, given))
 
 

@@ -285,7 +285,10 @@ class SimConsensus:
     async def transfer_leadership(self, target: str | None, timeout_ms: int) -> str:
         others = [m.node_id for m in self._ledger.connected() if m is not self]
         if not self._ledger.is_effective(self) or not others:
-            raise TransferError("leadership cannot be transferred, because nobody can take over")
+            raise TransferError(
+                "leadership cannot be transferred, because this simulated node is not the leader "
+                "or reaches no other node"
+            )
         chosen = target or self._ledger.rng.choice(others)
         if not self._ledger.elect(chosen):
             raise TransferError(f"{chosen} did not take over as the leader")

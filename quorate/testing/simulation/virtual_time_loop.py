@@ -32,7 +32,9 @@ class _JumpingSelector(selectors.SelectSelector):
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout is None:
-            raise StuckError("deadlock: no task can run and no timer is set")
+            raise StuckError(
+                "deadlock in the simulation: every asyncio task is waiting, and no timer is set"
+            )
         if timeout > 0:
             self.now_s += timeout
             self._turns = 0
@@ -40,7 +42,10 @@ class _JumpingSelector(selectors.SelectSelector):
         self._turns += 1
         if self._turns > TURNS_WITHOUT_TIME_MAX:
             self._turns = 0
-            raise StuckError(f"livelock: {TURNS_WITHOUT_TIME_MAX} turns without time passing")
+            raise StuckError(
+                f"livelock in the simulation: the event loop ran {TURNS_WITHOUT_TIME_MAX} times "
+                "without virtual time passing; look for a loop that never waits"
+            )
         return []
 
 

@@ -303,7 +303,7 @@ async def test_what_functions_send_and_submit() -> None:
         assert stub.pieces == ["a piece"]
         assert len(jobs) == 1
         with pytest.raises(
-            NotDurable, match=r"test_testing.py:\d+ in careless submits 'book' betw"
+            NotDurable, match=r"test_testing.py:\d+ in careless submits 'book' outside"
         ):
             await survives_interruptions(careless)
         with pytest.raises(QuorateError, match="does not support streams: use `local_node`"):
