@@ -259,8 +259,15 @@ def run(args: argparse.Namespace) -> int:
         report_planned_exit()
 
 
-def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
+def _prepare(app: Scheduler, flags: WorkerFlags) -> bool:
+    """Runs a framework's start-up hook, and returns whether pool processes are forked."""
+    # A worker without an application does not load that layer.
     from ...application.find_scheduler_in_app import FrameworkScheduler
+
+    return isinstance(app, FrameworkScheduler) and app.prepare_worker(flags)
+
+
+def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     from ...errors import QuorateError
     from ...executors import JobLimits
     from ...worker import DEFAULT_GRACE_SECONDS, Worker, WorkerAborted
@@ -268,7 +275,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
 
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)
-    forks = isinstance(app, FrameworkScheduler) and app.prepare_worker(_flags(args, queues))
+    forks = app is not None and _prepare(app, _flags(args, queues))
     said = _settings(args, app)
     labels = pairs_of(args.label, "--label", "zone=eu")
     resources = amounts_of(args.resource)
