@@ -85,7 +85,9 @@ class Spilled:
             raise file.scratch.broken(error.strerror or str(error)) from error
         value = stored[_CHECKSUM.size :]
         if len(stored) != size or _CHECKSUM.unpack_from(stored)[0] != crc32(value):
-            raise file.scratch.broken("the checksum of a stored value is wrong")
+            raise file.scratch.broken(
+                "a value that was read back from the scratch file has a wrong checksum"
+            )
         return value
 
     def __eq__(self, other: object) -> bool:

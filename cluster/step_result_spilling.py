@@ -196,7 +196,8 @@ class StepStore:
     def _note_failure(self, error: OSError) -> None:
         if not self._is_failing:
             log.error(
-                "%s. They stay in memory meanwhile, and none is lost", self._write_fault(error)
+                "%s. The step results stay in memory meanwhile, and none is lost",
+                self._write_fault(error),
             )
         self._is_failing = True
 

@@ -56,4 +56,8 @@ class DamageLog:
     def log(self, error: HistoryError) -> None:
         if self._last_message != str(error):
             self._last_message = str(error)
-            log.error("%s: stop the node, move the file away and start the node", error)
+            log.error(
+                "%s: stop the node, move history.sqlite* out of its data folder, and start the "
+                "node. It then fetches the finished jobs from the other nodes, if there are any",
+                error,
+            )

@@ -116,9 +116,10 @@ class LoopWatch:
         if self._warn_s and late_s >= self._warn_s and self._reported_beat_s != before_s:
             self.stalls_total += 1
             log.warning(
-                "the event loop stood still for %.2f s (%.2f s of it on the CPU) and no "
-                "stack was captured: either one long call outside of Python blocked it, "
-                "or the whole process was paused",
+                "the event loop stood still for %.2f s (%.2f s of it on the CPU) and no stack "
+                "was captured: either one long call outside of Python blocked it, or the whole "
+                "process was paused. If the CPU time is low, check for swapping, CPU throttling "
+                "or a paused virtual machine",
                 late_s,
                 worked_s,
             )

@@ -31,8 +31,8 @@ def require_fixed(options: Values, task: str) -> Values:
     """Rejects computed keys and costs, for a job whose arguments are not known in advance."""
     if is_computed(options):
         raise TaskDefinitionError(
-            f"{task} is a step of a workflow, so its keys and costs must be fixed values, not "
-            "functions"
+            f"{task} is a step of a workflow, so its limit keys (keys=) and their rate-limit "
+            "costs (costs=) must be fixed values, not functions"
         )
     return options
 
@@ -72,6 +72,6 @@ def _taken(function: Callable[..., Any], arguments: Values, where: str) -> dict[
     if len(names) == 1 and arguments:
         return {names[0]: next(iter(arguments.values()))}
     raise TaskDefinitionError(
-        f"{where}: the function that computes this key or cost takes {', '.join(names)}, but the "
-        f"job's arguments are {', '.join(arguments) or 'empty'}"
+        f"{where}: the function that computes this limit key or rate-limit cost takes "
+        f"{', '.join(names)}, but the job's arguments are {', '.join(arguments) or 'empty'}"
     )

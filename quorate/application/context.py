@@ -313,7 +313,10 @@ class Context(Calls):
             ValueError: `amount` is not a non-negative integer.
         """
         if not isinstance(amount, int) or amount < 0:
-            raise ValueError(f"a cost must be a whole number of at least 0, not {amount!r}")
+            raise ValueError(
+                "the rate-limit cost that you pass to ctx.used must be a whole number of at "
+                f"least 0, not {amount!r}"
+            )
         self._port.report_used(self, key, amount)
 
     def has_used(self, cpu_us: int, memory_bytes: int) -> None:

@@ -55,7 +55,9 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
         except Unavailable:
             raise
         except QuorateError as error:
-            logger.error("the declared schedule %s is not stored: %s", spec.id, error)
+            logger.error(
+                "the cluster refused to store the declared schedule %s: %s", spec.id, error
+            )
             refused = refused or error
     for reaction in app.reactions:
         try:
@@ -64,7 +66,9 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
         except Unavailable:
             raise
         except QuorateError as error:
-            logger.error("the declared event rule %s is not stored: %s", reaction.name, error)
+            logger.error(
+                "the cluster refused to store the declared event rule %s: %s", reaction.name, error
+            )
             refused = refused or error
     refused = await _bring_templates(app, client) or refused
     for view in await gone(app, client):
@@ -111,7 +115,7 @@ async def _bring_templates(app: Scheduler, client: Client) -> QuorateError | Non
 
 
 def _log_refusal(name: str, error: QuorateError) -> QuorateError:
-    logger.error("the declared template %s is not stored: %s", name, error)
+    logger.error("the cluster refused to store the declared template %s: %s", name, error)
     return error
 
 

@@ -53,7 +53,8 @@ class DeclaredRule(msgspec.Struct, frozen=True):
         about = f"@app.on({self.event!r}) of task {self.task.name}"
         if is_computed(self.task.options):
             raise TaskDefinitionError(
-                f"{about}: its keys and costs have to be fixed values, not functions"
+                f"{about}: in an event rule, limit keys (keys=) and their rate-limit costs "
+                "(costs=) must be fixed values, not functions"
             )
         when = [
             {"op": "==", "value": value, "pointer": _pointer(name)}

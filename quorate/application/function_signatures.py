@@ -172,9 +172,9 @@ def _warn_of_whole(owner: str, name: str) -> None:
     """Warns, once per task, about a style from before `payload=`. If the value is untrusted, its
     author controls the other arguments too."""
     logger.warning(
-        "task %s: the submitted object is treated as the whole payload, because the parameter %s "
-        "cannot be an object. Pass it as payload=... to make that explicit, and validate "
-        "untrusted input",
+        "task %s: the submitted object is treated as the whole payload, so its fields become "
+        "the task's arguments, because the type of the parameter %s does not accept an object. "
+        "Pass it as payload=... to make that explicit, and validate untrusted input",
         owner,
         name,
     )

@@ -95,7 +95,10 @@ class DeclaredTemplate:
             return {"name": self.made.name, "steps": self.made.definition(_Placeholders(None))}
         options = {**self.made.options, **self.options}
         if is_computed(options):
-            raise ValueError("a template's keys and costs have to be fixed values, not functions")
+            raise ValueError(
+                "in a template, limit keys (keys=) and their rate-limit costs (costs=) must be "
+                "fixed values, not functions"
+            )
         options = {name: _in_stable_order(value) for name, value in options.items()}
         fields = option_fields(options) if kind == "job" else schedule_fields(options)
         payload = _placeholders(self.made)
@@ -153,15 +156,15 @@ def _parameters(task: Task[Any], said: Mapping[str, Mapping[str, Any]]) -> dict[
         try:
             found[name] = msgspec.convert(fields, Parameter)
         except msgspec.ValidationError as error:
-            raise ValueError(f"the parameter {name} is invalid: {error}") from None
+            raise ValueError(f"the template parameter {name} is invalid: {error}") from None
     return found
 
 
 def _default(name: str, value: Any) -> Any:
     if isinstance(value, date) and value.isoformat()[:10] == datetime.now().date().isoformat():
         raise ValueError(
-            f"the default of {name} is today's date, so each day would create a new "
-            "version: use None, and read the date in the function"
+            f"the default of the template parameter {name} is today's date, so each day would "
+            "create a new version of the template: use None, and read the date in the function"
         )
     return msgspec.json.decode(secret.resolved_payload(payloads.encode(_in_stable_order(value))))
 

@@ -44,7 +44,8 @@ class CostReporter:
             await self._transport.request("PUT", f"/v1/jobs/{job_id}/used", body, replayable=True)
         except QuorateError as error:
             log.warning(
-                "job %s: its actual cost for the key %s could not be reported: %s",
+                "job %s: the rate-limit cost from ctx.used for the limit key %s could not be "
+                "reported: %s",
                 job_id,
                 name,
                 error,

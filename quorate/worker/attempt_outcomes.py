@@ -111,7 +111,12 @@ class OutcomeReporter:
     def _postpone(self, run: RunningAttempt, error: BaseException) -> None:
         message, after_ms = text_of(error), retry_after_ms(error)
         shown = self._outbox.mask(message)
-        logger.info("job %d (%s) is postponed: %s", run.key[0], run.kind.name, shown)
+        logger.info(
+            "job %d (%s) is postponed, and runs again later without using a retry: %s",
+            run.key[0],
+            run.kind.name,
+            shown,
+        )
         self._outbox.failed(
             run.key, "retry_later", message, True, run.log_text(), after_ms, postpones=True
         )

@@ -101,7 +101,9 @@ class StoreSweeper:
         except (QuorateError, OSError, sqlite3.Error) as error:
             if not self._has_warned:
                 logger.warning(
-                    "the stored files of expired jobs were not removed this time: %s", error
+                    "the clean-up of the store of large outputs failed, so unused files stay "
+                    "there until the next clean-up: %s",
+                    error,
                 )
             self._has_warned = True
             return
@@ -130,9 +132,17 @@ class StoreSweeper:
             claimed_by = int(view.now.timestamp()) - UNCLAIMED_SECONDS
             swept = await self._remove(index, claimed_by)
         if swept.files:
-            logger.info("removed %d stored files that no job refers to any more", swept.files)
+            logger.info(
+                "removed %d files from the store of large outputs, because no job refers to "
+                "them any more",
+                swept.files,
+            )
         if swept.left:
-            logger.warning("%d stored files of expired jobs could not be removed", swept.left)
+            logger.warning(
+                "%d files that no job refers to any more could not be removed from the store of "
+                "large outputs",
+                swept.left,
+            )
         return swept
 
     async def _is_taken(self) -> bool:

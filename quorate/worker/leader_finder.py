@@ -121,7 +121,10 @@ class LeaderFinder:
         if not isinstance(leader, str) or not leader:
             return None
         if not self._learn(view, node):
-            raise ValueError(f"{node} belongs to a primary that a failover has replaced")
+            raise ValueError(
+                f"the worker does not connect through {node}, because that node belongs to a "
+                "former primary region that a failover has replaced"
+            )
         return (leader if "://" in leader else f"http://{leader}").rstrip("/")
 
     async def _view(self, node: str, seconds: float) -> dict[str, Any]:

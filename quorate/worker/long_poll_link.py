@@ -349,7 +349,11 @@ class PollLink:
                 if isinstance(error, ValidationError) and plain != report:
                     report = plain
                     continue
-                logger.error("result of job %s was refused: %s", result.key[0], error)
+                logger.error(
+                    "the cluster refused the result that this worker reported for job %s: %s",
+                    result.key[0],
+                    error,
+                )
                 if isinstance(whole, CompleteRequest) and not isinstance(report, FailRequest):
                     # Without any result the job would run again and again.
                     report = _refused(whole, error)

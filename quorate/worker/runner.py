@@ -323,7 +323,9 @@ class Runner(JobTasks):
         if not run.is_hung and now - run.stop_since >= HUNG_SECONDS:
             run.is_hung = True
             logger.error(
-                "job %s (%s) hangs: it is still running %g s after it was told to stop",
+                "job %s (%s) hangs: it is still running %g s after it was told to stop, so the "
+                'worker restarts or gives up that slot. Use kind="process" for a task that may '
+                "have to be killed",
                 run.key[0],
                 run.kind.name,
                 HUNG_SECONDS,

@@ -81,11 +81,14 @@ def require_valid_built_in_queues(
             )
         if app is not None and name in app.tasks:
             raise ValueError(
-                f"the application has a task {name} of its own, so set the queue on that task "
-                "instead"
+                f"queues are set for the built-in task {name}, but the application's own task of "
+                "that name replaces it: remove that option, and set queue= on your task"
             )
         if not queues or isinstance(queues, str):
-            raise ValueError(f"the queues of {name} must be a list of at least one name")
+            raise ValueError(
+                f"the queues from which this worker accepts the built-in task {name} must be a "
+                "list of at least one queue name"
+            )
 
 
 def queues_of(app: Scheduler | None) -> list[str]:

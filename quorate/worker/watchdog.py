@@ -159,7 +159,10 @@ class Watchdog:
             logger.warning("the watchdog process keeps exiting: the worker continues without one")
             return
         self._renewals += 1
-        logger.info("the watchdog has gone; starting another one to watch this worker's event loop")
+        logger.info(
+            "the watchdog process has exited; starting another one to watch this worker's event "
+            "loop"
+        )
         self._start()
 
     def _forget(self) -> None:

@@ -201,7 +201,9 @@ class StreamLink:
             parts.runner.report_again()
         wake(parts.runner.running, parts.runner.running)  # Wake-ups may have been missed.
         self._outage_log.over()
-        logger.info("worker %s serves %s", answer.worker_id, masked(url))
+        logger.info(
+            "worker %s is connected to the node %s and takes jobs", answer.worker_id, masked(url)
+        )
         parts.on_registered()
 
     async def _converse(self, socket: aiohttp.ClientWebSocketResponse, way: Way) -> None:
@@ -311,7 +313,7 @@ class StreamLink:
         while True:
             await asyncio.sleep(self._ttl_seconds / 4)
             if self._parts.credentials.key() != self._shown_key:
-                raise LinkLost("the worker has a new key: connecting again to present it")
+                raise LinkLost("the worker has a new API key: connecting again to present it")
             if not self._leaving and labels_now(self._parts.identity.labels) != self._shown_labels:
                 raise LinkLost(
                     "the worker's price has changed at this hour: connecting again to report it"

@@ -225,7 +225,7 @@ async def test_a_piece_of_another_cluster_secret_or_place_is_refused(nodes: Node
         with pytest.raises(PieceError, match="another cluster's"):
             await target.exchange.take(SEAL, LogPlace(1), foreign)
     elsewhere = await source.exchange.offer(SEAL, LogPlace(60), 90, 0)
-    with pytest.raises(PieceError, match="another place"):
+    with pytest.raises(PieceError, match="covers other log entries"):
         await target.exchange.take(SEAL, LogPlace(1), elsewhere)
     assert await target.list() == []
 

@@ -109,7 +109,7 @@ async def test_damage_that_stays_is_an_error_and_not_an_absent_job(
             await history.schedule_events("s")
     assert history.is_complete
     assert history.stats()["reads_damaged"] == 3
-    assert caplog.text.count("move the file away") == 1
+    assert caplog.text.count("move history.sqlite* out of its data folder") == 1
     await history.close()
 
 

@@ -79,7 +79,7 @@ def test_dead_letters_of_a_task() -> None:
     [
         ("mail", "is not a valid condition; write one like oldest"),
         ("oldest()", "is not a valid condition"),
-        ("oldest(mail)", "needs a limit"),
+        ("oldest(mail)", "needs a comparison with a threshold"),
         ("oldest(mail) > soon", "is not a duration such as 5m"),
         ("oldest(mail) < 5m", "supports only > and >="),
         ("waiting(mail) > many", "is not a number"),

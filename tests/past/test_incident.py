@@ -107,7 +107,7 @@ def test_a_trouble_that_is_not_there_passes(
 
 def test_what_is_no_incident_is_told(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(b"x")
-    with pytest.raises(ValueError, match="is not an incident file, or is damaged"):
+    with pytest.raises(ValueError, match=r"is not a log recording .*, or is damaged"):
         check_incident(tmp_path / "x")
 
 

@@ -163,7 +163,7 @@ async def test_built_in_tasks_can_be_switched_off(
         ({"without": ["shell"]}, "no built-in task is named shell"),
         ({"limits": JobLimits(open_files=-3)}, "must be 0 (none) or more"),
         ({"built_in_queues": {"shell": ["ops"]}}, "no built-in task is named shell"),
-        ({"built_in_queues": {"http": "ops"}}, "a list of at least one name"),
+        ({"built_in_queues": {"http": "ops"}}, "a list of at least one queue name"),
         ({"built_in_queues": {"http": ["ops"]}, "without": ["http"]}, "is switched off"),
         ({"process_jobs_max": -1}, "must be 0 (never) or more"),
         ({"limits": JobLimits(memory_bytes=1)}, "limits for jobs do not work on this system"),

@@ -46,7 +46,9 @@ class Space(Side):
         if is_full:
             self._full_since = now()
             logger.error(
-                "the disk of the data folder %s is full: no entries are taken until there is space",
+                "the disk of the data folder %s is full: no entries are taken until there is "
+                "space, so this node cannot add jobs or other changes to its Raft log. Free "
+                "space on that disk",
                 self._config.data_dir,
             )
         else:

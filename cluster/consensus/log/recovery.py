@@ -134,9 +134,9 @@ def read_segment(
     """Replay one segment file into `found`. Raises ConsensusStartError."""
     header = records.SegmentHeader.decode(data)
     if header is None:  # the file gets its name after its header and first batch are durable
-        raise corrupt(path, 0, "the segment header is damaged")
+        raise corrupt(path, 0, "the header of the journal segment is damaged")
     if header.cluster != cluster:
-        raise corrupt(path, 0, "the segment belongs to another cluster")
+        raise corrupt(path, 0, "the journal segment belongs to another cluster")
     if header.sequence != int(path.stem.partition("-")[0]):
         raise corrupt(path, 0, f"the file is journal segment {header.sequence} under another name")
     if found.segments and header.sequence != found.next_segment:
@@ -211,7 +211,8 @@ def _truncate(found: Recovered, first: int, term_before: int) -> None:
     del found.entries[first - found.base_index - 1 :]
     if found.last_index != first - 1 or found.last_term != term_before:
         raise ValueError(
-            f"the recorded truncation is inconsistent: the cut at {first} does not fit the log"
+            f"the journal is corrupt: it records a truncation of the Raft log at entry {first}, "
+            "which does not fit the entries before it"
         )
 
 

@@ -130,7 +130,8 @@ class LogSpiller:
     def _note(self, error: OSError) -> None:
         if not self._not_before:
             logger.warning(
-                "Old log entries stay in memory, because %s cannot be written: %s. Check that disk",
+                "Old Raft log entries cannot be moved to disk and stay in memory, because %s "
+                "cannot be written: %s. Check that disk",
                 self._scratch.folder, error,
             )  # fmt: skip
         self._not_before = now() + RETRY_AFTER_S

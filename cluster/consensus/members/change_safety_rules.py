@@ -196,8 +196,9 @@ class Membership(Side):
             missing = ", ".join(voter for voter in voters if voter not in alive)
             raise MembershipError(
                 "no_majority",
-                f"of the voters that would be left, {missing} cannot be reached, so nothing could "
-                "be committed any more; bring it back, or remove it first",
+                "the members were not changed, because a majority of the resulting voters would "
+                f"not be reachable: {missing} cannot be reached. Start or remove the unreachable "
+                "members first",
             )
 
     def _enter(self, members: MemberList, callback: ProposalCallback) -> None:

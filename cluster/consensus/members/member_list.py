@@ -126,7 +126,9 @@ def decode_members(data: bytes) -> MemberList:
     try:
         members = _decoder.decode(data)
     except msgspec.MsgspecError as error:
-        raise ValueError(f"the stored member list is not a configuration: {error}") from error
+        raise ValueError(
+            f"the stored list of cluster members cannot be decoded: {error}"
+        ) from error
     if list(members.ids) != sorted(set(members.ids)) or len(members.ids) > MEMBERS_MAX:
         raise ValueError(
             "the stored member list is not valid: members are not sorted, not unique or too many"

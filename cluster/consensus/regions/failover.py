@@ -64,7 +64,9 @@ async def fail_over(
     founders, node_id = core.regions.require_region(region), core.config.node_id
     if node_id not in founders:
         raise MembershipError(
-            "unsafe", f"this node is not in {region}: send the request to one of its members"
+            "unsafe",
+            f"the failover was not started, because this node is not in the region {region}: "
+            "send the request to a member in that region",
         )
     before, heard_at = _applied(core), now() - core.regions.lease.silent_s()
     began_at = now()
@@ -90,7 +92,7 @@ async def fail_over(
         if await _until(is_done, FOUNDING_S):
             break
         if attempt + 1 == FOUNDINGS_MAX:
-            raise _unfinished(f"the members of {region} elected no leader")
+            raise _unfinished(f"the members in the region {region} did not elect a leader")
     absent = tuple(peer for peer in core.roster.voters if not core.network.epoch(peer))
     return FailedOver(_applied(core)[-1], now() - heard_at, absent)
 
@@ -104,7 +106,11 @@ def _applied(core: Core) -> tuple[Founding, ...]:
 
 
 def _unfinished(why: str) -> MembershipError:
-    return MembershipError("unknown", f"the failover was started and is not finished: {why}")
+    return MembershipError(
+        "unknown",
+        f"the failover was started and is not finished: {why}. Run `quorate cluster failover` "
+        "again",
+    )
 
 
 async def _until_safe(

@@ -186,7 +186,8 @@ class Regions(Side):
         if region not in layout.names:
             raise MembershipError(
                 "unsafe",
-                f"no member that has caught up is in the region {region!r}; the regions are "
+                f"the cluster cannot switch over or fail over to the region {region!r}, because "
+                "no member there has caught up with the log; the regions are "
                 f"{', '.join(layout.names)}",
             )
         return layout.members_in(region)
@@ -210,7 +211,9 @@ class Regions(Side):
         troubles += [why for peer in targets if (why := self._trouble_of(peer))]
         if troubles:
             raise MembershipError(
-                "unsafe", f"{'; '.join(troubles)}. Repair or remove such members, and try again"
+                "unsafe",
+                f"the switchover was not started: {'; '.join(troubles)}. Repair or remove such "
+                "members, and try again",
             )
         self._change(replace(layout, moving_to=region), callback)
 
@@ -238,7 +241,9 @@ class Regions(Side):
             raise MembershipError("unsafe", NO_REGIONS)
         if lease_ms and (len(self.voting_regions()) > 1 or len(layout.names) < 2):
             raise MembershipError(
-                "unsafe", "a lease needs all voters in one region, and a standby in another"
+                "unsafe",
+                "the standby lease was not set, because it needs all voters in one region, and "
+                "a standby in another",
             )
         for region in layout.names if lease_ms else ():
             members = layout.members_in(region)
@@ -246,8 +251,9 @@ class Regions(Side):
             if 2 * len(away) >= len(members):
                 raise MembershipError(
                     "unsafe",
-                    f"the lease would expire at once, because {', '.join(away)} in {region} "
-                    "cannot be reached or lag behind",
+                    "the standby lease was not set: it would expire at once and stop the "
+                    f"primary, because {', '.join(away)} in {region} cannot be reached or lag "
+                    "behind",
                 )
         self._change(replace(layout, lease_ms=lease_ms), callback)
 

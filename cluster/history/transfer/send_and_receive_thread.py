@@ -240,14 +240,18 @@ class Exchange:
                     end = min(last, last_index)
                     piece = message_builder.cut(store.db, store.chunk, start, end, since_ms)
                     return piece.rows, seal.close(piece)
-        raise LackingError(f"this node's job history lacks log entry {start.entry}")
+        raise LackingError(
+            f"this node's job history lacks log entry {start.entry}, so it cannot send the jobs "
+            "that finished there to another node"
+        )
 
 
 def _opened(seal: PieceCodec, start: LogPlace, sealed: bytes) -> tuple[Piece, Checked]:
     piece = seal.open(sealed)
     if piece.start != start or piece.end <= start:
         raise PieceError(
-            "the received piece of history is for another place in the log than was requested"
+            "the batch of finished jobs that another node sent covers other log entries than "
+            "this node requested"
         )
     return piece, [(form, blob, _checked(form, blob, piece)) for form, blob in piece.chunks]
 
@@ -290,8 +294,8 @@ def _close(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> None:
             gaps.replace(db, gap, gaps.subtract(gap, start, end))
             return
     raise HistoryError(
-        "the received piece of history fills no gap: nothing is lacking at log entry "
-        f"{start.entry}, or the gap is not yet recorded in the history file"
+        "the batch of finished jobs that another node sent was not stored, because this node's "
+        f"job history has no recorded gap at log entry {start.entry}"
     )
 
 
@@ -306,12 +310,15 @@ def _checked(form: int, blob: bytes, piece: Piece) -> Chunk:
         for position in range(len(ids)):
             rows.row(position)
     except (zlib.error, msgspec.MsgspecError, ValueError, TypeError) as error:
-        raise PieceError(f"the received piece of history cannot be decoded: {error}") from error
+        raise PieceError(
+            f"the batch of finished jobs that another node sent cannot be decoded: {error}"
+        ) from error
     if len(bands) != 1 or any(low >= high for low, high in pairwise(ids)):
-        raise PieceError("the received piece of history has jobs out of order")
+        raise PieceError("the batch of finished jobs that another node sent has jobs out of order")
     if not all(piece.start < place <= piece.end for place in places):
         raise PieceError(
-            "the received piece of history has rows from another place in the log than it declares"
+            "the batch of finished jobs that another node sent has jobs from outside the range "
+            "of log entries that it declares"
         )
     return rows
 

@@ -75,12 +75,16 @@ class PieceCodec:
         it."""
         content = memoryview(sealed)[SEAL_BYTES:]
         if self._of(content) != sealed[:SEAL_BYTES]:
-            raise PieceError("the received piece of history is damaged, or is another cluster's")
+            raise PieceError(
+                "the batch of finished jobs that another node sent is damaged, or is another "
+                "cluster's"
+            )
         try:
             return _decode(content)
         except msgspec.MsgspecError as error:
             raise PieceError(
-                f"the received piece of history is not understood by this release: {error}"
+                "the batch of finished jobs that another node sent is not understood by this "
+                f"release: {error}"
             ) from error
 
     def _of(self, content: bytes | memoryview) -> bytes:

@@ -55,27 +55,38 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m cluster.insight.replay", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     search = commands.add_parser(
-        "bisect", help="find the log entry at which a condition became true"
+        "bisect", help="replay the Raft log to find the entry at which a condition became true"
     )
     search.set_defaults(run=_bisect)
     search.add_argument("--until", required=True)
-    save = commands.add_parser("export", help="export an incident to a file")
+    save = commands.add_parser(
+        "export", help="save the Raft log around a problem to a file, so that it can be replayed"
+    )
     save.set_defaults(run=_export)
     save.add_argument(
         "--until",
-        help="the condition that describes the problem; by default, the worst problem found",
+        help="the problem to record, as a condition such as 'oldest(mail) > 5m'; by default, "
+        "the worst problem found",
     )
     save.add_argument("--into", required=True, type=Path)
     save.add_argument("--open", action="store_true")
-    again = commands.add_parser("run", help="check whether an incident still reproduces")
+    again = commands.add_parser(
+        "run", help="replay an exported log recording, and check whether its problem still occurs"
+    )
     again.set_defaults(run=_run)
     again.add_argument("file", type=Path)
     ahead = commands.add_parser(
-        "rehearse", help="check that this release replays the log with the same results"
+        "rehearse",
+        help="before an upgrade, check that this release replays the Raft log with the same "
+        "results",
     )
     ahead.set_defaults(run=_rehearse)
     ahead.add_argument("data", help="a node's data folder, or backups with their log")
-    ahead.add_argument("--marks", default="[]", help="the nodes' state digests, as JSON")
+    ahead.add_argument(
+        "--marks",
+        default="[]",
+        help="the nodes' state digests to compare the replayed state with, as JSON",
+    )
     ahead.add_argument("--state", help="a later backup to compare the replayed state with")
     for each in (search, save):
         text = (

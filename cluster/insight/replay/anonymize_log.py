@@ -192,7 +192,10 @@ class Masks:
 
     def _struct(self, row: Struct) -> Struct:
         if isinstance(row, Unreadable):
-            raise ValueError(f"a command cannot be read, so it cannot be masked: {row.why}")
+            raise ValueError(
+                "a command in the Raft log cannot be decoded, so its private data cannot be "
+                f"masked for the export: {row.why}"
+            )
         kind = type(row).__name__
         changed: dict[str, Any] = {}
         for name in row.__struct_fields__:

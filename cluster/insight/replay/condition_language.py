@@ -82,28 +82,33 @@ def parse_condition(text: str) -> Condition:
     """Parses a condition. Raises ConditionError if it is invalid."""
     found = WHOLE.fullmatch(text)
     if found is None or not found[2]:
-        raise ConditionError(f"{text!r} is not a valid condition; write one like {EXAMPLES}")
+        raise ConditionError(
+            f"--until {text!r} is not a valid condition; write one like {EXAMPLES}"
+        )
     word, name, comparison, value = found.groups()
     if word in ("paused", "schedule"):
         return _switch(text, word, name, comparison, value)
     if word not in (*COUNTS, "oldest", "failed"):
         raise ConditionError(
-            f"in the condition {text!r}, {word!r} is not known; write one like {EXAMPLES}"
+            f"in the --until condition {text!r}, {word!r} is not known; write one like {EXAMPLES}"
         )
     if comparison not in COMPARED:
-        raise ConditionError(f"the condition {text!r} needs a limit; write one like {EXAMPLES}")
+        raise ConditionError(
+            f"the --until condition {text!r} needs a comparison with a threshold; write one like "
+            f"{EXAMPLES}"
+        )
     limit = _limit(text, value, is_time=word == "oldest")
     about = _thing(name, KNOWN_OF.get(word, "queue"))
     if about.kind != KNOWN_OF.get(word, about.kind):
         raise ConditionError(
-            f"in the condition {text!r}, {word} applies only to a {KNOWN_OF[word]}"
+            f"in the --until condition {text!r}, {word} applies only to a {KNOWN_OF[word]}"
         )
     if word in COUNTS:
         return CountCondition(about, COUNTS[word], COMPARED[comparison], limit)
     if comparison not in (">", ">="):
         raise ConditionError(
-            f"in the condition {text!r}, {word} supports only > and >=, e.g. {word}({name}) > "
-            f"{value}"
+            f"in the --until condition {text!r}, {word} supports only > and >=, e.g. "
+            f"{word}({name}) > {value}"
         )
     if word == "oldest":
         return OldestJobCondition(about, round(limit * 1000))
@@ -118,7 +123,7 @@ def _limit(text: str, value: str, *, is_time: bool) -> float:
     except ValueError:
         pass
     wanted = "a duration such as 5m" if is_time else "a number"
-    raise ConditionError(f"in the condition {text!r}, {value!r} is not {wanted}")
+    raise ConditionError(f"in the --until condition {text!r}, {value!r} is not {wanted}")
 
 
 def _thing(name: str, kind: str) -> Thing:
@@ -135,8 +140,8 @@ def _switch(
     if word == "schedule" and comparison == "is" and value in SCHEDULE_STATES:
         return BooleanCondition(Thing("schedule", name), SCHEDULE_STATES[value])
     raise ConditionError(
-        f"the condition {text!r} is not valid: write paused({name}), schedule({name}) is deleted "
-        f"or schedule({name}) is paused"
+        f"the --until condition {text!r} is not valid: write paused({name}), schedule({name}) is "
+        f"deleted or schedule({name}) is paused"
     )
 
 

@@ -41,8 +41,9 @@ class _Worst:
             return f"failed({task}) > {self.first_dead[task] + more // 2}"
         if not long:
             raise ConditionError(
-                "no job waited long or failed in that time: describe the problem, e.g. "
-                "--until 'workers(mail) < 3'"
+                "`quorate incident export` found no problem to record, because no job waited "
+                "long or failed in that time range: describe the problem, e.g. --until "
+                "'workers(mail) < 3'"
             )
         queue = (new or long)[0]
         return f"oldest({queue}) > {(self.first_waits[queue] + self.waits[queue]) // 2_000}s"

@@ -67,7 +67,10 @@ def export(
     try:
         incident = _write(record, start[-1], until, wanted, folder, masks)
     except ValueError as error:
-        raise BackupError(f"{error}; --open exports the data without masking") from error
+        raise BackupError(
+            f"the log recording was not exported: {error}; with --open, it is exported without "
+            "masking payloads and user names"
+        ) from error
     with tarfile.open(into, "w:gz", compresslevel=COMPRESSION) as tar:
         into.chmod(0o600)  # Before any data is written.
         note = msgspec.json.format(msgspec.json.encode(incident)) + b"\n"
@@ -243,7 +246,7 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
             first = tar.next()
             if first is None or first.name != NOTE:
                 raise BackupError(
-                    f"{path} is not an incident file: create one with `quorate incident export`"
+                    f"{path} is not a log recording: create one with `quorate incident export`"
                 )
             incident = msgspec.json.decode(_content(tar, first).read(), type=Incident)
             for member in tar:
@@ -254,11 +257,14 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
                     while piece := part.read(PIECE_BYTES):
                         file.write(piece)
     except (tarfile.TarError, EOFError, OSError, msgspec.MsgspecError) as error:
-        raise BackupError(f"{path} is not an incident file, or is damaged: {error}") from error
+        raise BackupError(
+            f"{path} is not a log recording from `quorate incident export`, or is damaged: {error}"
+        ) from error
     if incident.level > HIGHEST_LEVEL:
         raise BackupError(
-            f"the incident file {path} was made by release {incident.release}, and uses features "
-            f"that this release ({release()}) does not know: install that release or a later one"
+            f"the log recording {path} was made by `quorate incident export` of release "
+            f"{incident.release}, and uses features that this release ({release()}) does not "
+            "know: install that release or a later one"
         )
     return incident, folder
 
@@ -267,6 +273,7 @@ def _content(tar: tarfile.TarFile, member: tarfile.TarInfo) -> Any:
     part = tar.extractfile(member)
     if part is None:
         raise BackupError(
-            f"the incident file contains {member.name!r}, which is not a regular file"
+            f"the log recording contains {member.name!r}, which is not a regular file: create "
+            "the recording again with `quorate incident export`"
         )
     return part

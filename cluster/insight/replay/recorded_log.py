@@ -137,7 +137,8 @@ def _of_node(root: Path) -> RecordedLog:
                 yield index, None, entry
         except FileNotFoundError as error:
             raise BackupError(
-                f"the log file {error.filename} has just been removed: try again"
+                f"the node removed its journal file {error.filename} while the log was being "
+                "read for a replay: try again"
             ) from error
         except (ConsensusStartError, OSError) as error:
             raise BackupError(str(error)) from error

@@ -105,7 +105,8 @@ def rate_of(count: int, period_ms: int, burst: int) -> Rate:
     interval_ns = -(-period_ns // spread)
     if at_once * interval_ns > DEBT_MAX_NS:
         raise ValueError(
-            "the burst is too large: at this rate it would take more than a year to refill"
+            "the burst of the rate limit is too large: at this rate it would take more than a "
+            "year to refill"
         )
     return Rate(count, period_ms, burst, interval_ns, at_once * interval_ns)
 

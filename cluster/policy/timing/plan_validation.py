@@ -89,7 +89,9 @@ def _bounds(plan: Plan) -> None:
 
 def _triggers(triggers: tuple[Trigger, ...], schedule_id: str, field: str) -> tuple[Trigger, ...]:
     if len(triggers) > TRIGGERS_MAX:
-        raise TimingError(f"at most {TRIGGERS_MAX} triggers fit into one schedule", field)
+        raise TimingError(
+            f"a schedule can list at most {TRIGGERS_MAX} triggers in `any_of` or in `except`", field
+        )
     alone = field == "/any_of" and len(triggers) == 1
     return tuple(
         _trigger(trigger, schedule_id, "" if alone else f"{field}/{place}")
@@ -110,7 +112,9 @@ def _trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
             raise TimingError(str(error), f"{field}/schedule") from None
         return Trigger(cron=tidy(trigger.cron))
     if len(trigger.at_ms) > TIMES_MAX:
-        raise TimingError(f"at most {TIMES_MAX} times fit into one schedule", f"{field}/at")
+        raise TimingError(
+            f"a schedule's `at` list can have at most {TIMES_MAX} times", f"{field}/at"
+        )
     if any(at_ms >= END_S * 1000 for at_ms in trigger.at_ms):
         raise TimingError(
             "a time is too far in the future: use one before the year 9990", f"{field}/at"

@@ -94,7 +94,9 @@ class Saver:
             self.room = room
             if isinstance(error, Unsavable):
                 raise
-            raise Unsavable(f"saving the value raised {type(error).__name__}") from error
+            raise Unsavable(
+                f"saving this field of the step's exception raised {type(error).__name__}"
+            ) from error
 
     def save(self, value: Any) -> Any:
         self.work -= 1
@@ -177,7 +179,9 @@ class Saver:
         for kind in (Decimal, Fraction, UUID, float, complex, int, date, time):
             if isinstance(value, kind):
                 return self.tag(kind.__name__, self.save(str(value)))
-        raise Unsavable(f"a value of type {type(value).__name__} cannot be saved")
+        raise Unsavable(
+            f"a value of type {type(value).__name__} cannot be saved with a step's exception"
+        )
 
 
 def _fields_of(value: Any) -> dict[str, Any] | None:

@@ -1412,7 +1412,8 @@ class Function:
             await self.poll()  # The result arrived at the last moment.
             if key not in self._journal.saved:
                 raise StepRefused(
-                    f"the cluster no longer has a record of the wait {names.shown(key)!r}"
+                    "the durable function cannot continue, because the cluster reported a "
+                    f"result for the wait {names.shown(key)!r} but no longer has a record of it"
                 )
         call.result = found
         if self._has_company:

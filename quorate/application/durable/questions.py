@@ -85,8 +85,8 @@ def _schema_of(returns: Any) -> Raw:
 def _plain_schema(returns: Any) -> dict[str, Any]:
     if _has_any_time(msgspec.inspect.type_info(returns), set()):
         raise TypeError(
-            "a datetime must say whether it has a time zone, as in Annotated[datetime, "
-            "Meta(tz=True)]"
+            "a datetime in the answer type of ctx.ask must say whether it has a time zone, as "
+            "in Annotated[datetime, Meta(tz=True)]"
         )
     return msgspec.json.schema(returns)
 

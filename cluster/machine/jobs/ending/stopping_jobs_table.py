@@ -118,7 +118,8 @@ class StoppingJobs:
             job = row.letter.job
             if job.worker_id not in tables.workers or job_id in tables.jobs:
                 raise ValueError(
-                    f"snapshot: the stopping job {job_id} has no worker, or is also live"
+                    f"the snapshot is inconsistent: job {job_id} is recorded as stopping, but it "
+                    "has no worker or is also among the pending and running jobs"
                 )
             job.kind = tables.intern(job.kind.spec)
             job.kind.jobs += 1

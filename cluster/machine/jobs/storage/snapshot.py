@@ -208,7 +208,8 @@ class JobLoader:
         for (spec, state), jobs in moments:
             if state not in LIVE_STATES:
                 raise ValueError(
-                    f"the snapshot has live jobs in state {state}, which live jobs cannot have"
+                    f"the snapshot is inconsistent: it has unfinished jobs in state {state}, "
+                    "which is not a state of an unfinished job"
                 )
             kind = self._specs[spec]
             kind.jobs += jobs
