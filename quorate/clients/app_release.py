@@ -54,7 +54,8 @@ def known_release(asked: str) -> str:
         return require_release(asked)
     if not (own := own_release()):
         raise ValueError(
-            "release: this process has no release: set QUORATE_RELEASE, or name the release"
+            "release='same' cannot be used, because this process has no release (the version of "
+            "your code): set QUORATE_RELEASE, or name the release"
         )
     return own
 

@@ -203,7 +203,9 @@ async def submit_one(transport: Transport, request: JobRequest) -> str:
     job."""
     (job_id,), errors = await _post_readable(transport, texts_of((request,)))
     if errors or job_id is None:
-        raise errors.get(0) or QuorateError("the node gave neither an id nor an error for this job")
+        raise errors.get(0) or QuorateError(
+            "the node's response to a submission has neither an id nor an error for this job"
+        )
     return job_id
 
 
@@ -335,7 +337,9 @@ class Submitter:
             jobs = [item.job for item in batch]
             ids, errors = await _post_readable(self._transport, jobs, waited_seconds)
             self._outage_since = math.inf
-            refused = QuorateError("the node gave neither an id nor an error for this job")
+            refused = QuorateError(
+                "the node's response to a submission has neither an id nor an error for this job"
+            )
             outcome = [
                 errors.get(index, refused if job_id is None else job_id)
                 for index, job_id in enumerate(ids)

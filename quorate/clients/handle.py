@@ -215,7 +215,10 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
                 trouble = await self._explain_no_worker(view)
             if give_up_at is not None and now() >= give_up_at:
                 why = trouble or view.reason or ""
-                raise ResultTimeout(f"job {self.id} is still {view.status}{why and f': {why}'}")
+                raise ResultTimeout(
+                    f"the wait timed out, and job {self.id} is still "
+                    f"{view.status}{why and f': {why}'}"
+                )
             longest = WAIT_SECONDS
 
     async def _explain_no_worker(self, view: JobView) -> str:

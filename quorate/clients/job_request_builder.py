@@ -349,8 +349,9 @@ def _successor(name: str, value: Any) -> JobRequest:
         request = value if isinstance(value, JobRequest) else getattr(value, "job", lambda: None)()
     except PayloadInvalid as error:
         raise PayloadInvalid(
-            f"{name}: {error}; declare a parameter `job: quorate.EndedJob` to receive the "
-            "job that ended, and pass other arguments with task.job(...)"
+            f"the follow-up job in {name} has invalid arguments: {error}; declare a parameter "
+            "`job: quorate.EndedJob` to receive the job that ended, and pass other arguments with "
+            "task.job(...)"
         ) from None
     if not isinstance(request, JobRequest):
         raise TypeError(f"the option {name} takes a task, task.job(payload) or the name of a task")
@@ -365,8 +366,9 @@ def _with_object(name: str, request: JobRequest) -> JobRequest:
     parameter = vars(request).get("parameter", "job")
     if parameter == "job":
         raise PayloadInvalid(
-            f"{name}: the payload of {request.name} must be an object, as it gets the field `job`: "
-            "give a dict, or give the function a further parameter `job: quorate.EndedJob`"
+            f"{name}: the payload of the follow-up job {request.name} must be an object, because "
+            "the cluster adds the field `job` to it: give a dict, or give the function a further "
+            "parameter `job: quorate.EndedJob`"
         )
     payload = msgspec.Raw(payloads.encode({parameter: request.payload}))
     return msgspec.structs.replace(request, payload=payload)

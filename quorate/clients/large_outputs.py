@@ -126,15 +126,16 @@ class LargeOutputs:
             return text
         if len(found) != len(_FIELD.findall(text)):
             raise OutputRefused(
-                f'an object with "{STORED}" has to be a reference as workers write it: '
-                f'{{"{STORED}": ADDRESS, "bytes": NUMBER}}'
+                f'the JSON field "{STORED}" is reserved for references to large outputs, which '
+                f'have the form {{"{STORED}": ADDRESS, "bytes": NUMBER}}. If the field is your '
+                "own data, rename it"
             )
         names = [self._name(address) for address in addresses]  # Validate all before reading any.
         sizes = [int(each[2]) for each in found]
         if sum(sizes) > STORED_BYTES_MAX:
             raise OutputRefused(
-                f"the referenced large outputs total {sum(sizes)} bytes, which is too much: "
-                f"{STORED_BYTES_MAX} are allowed"
+                f"this value refers to large outputs of {sum(sizes)} bytes in total, but at most "
+                f"{STORED_BYTES_MAX} bytes can be loaded at once"
             )
         outputs: dict[str, bytes] = {}
         for name, size in zip(names, sizes, strict=True):
@@ -155,8 +156,9 @@ class LargeOutputs:
         folder, _, name = address.rpartition("/")
         if folder != self._shown or not FILE.fullmatch(name):
             raise OutputRefused(
-                f"{address[:200]} is not read: references may only point to files that "
-                f"workers have written to {self._shown}"
+                f"the reference to the large output {address[:200]} is refused: references may "
+                "only point to files that workers have written to the configured store, "
+                f"{self._shown}"
             )
         return name
 

@@ -140,7 +140,9 @@ def decoder_for(annotation: Any, owner: str) -> Decoder:
         try:
             return decode(raw) if len(raw) < LARGE_BYTES else decode_large(decode, raw)
         except (msgspec.DecodeError, msgspec.ValidationError, ModelError) as error:
-            raise PayloadInvalid(f"the payload does not fit: {told_of(error)}") from error
+            raise PayloadInvalid(
+                f"the payload does not match its declared type: {told_of(error)}"
+            ) from error
 
     return read
 
@@ -165,7 +167,7 @@ def plain_decoder_for(annotation: Any, owner: str) -> Decoder:
             with suppress(Exception):  # pydantic may not support the type either.
                 return pydantic_reader(annotation)
         raise TaskDefinitionError(
-            f"{owner}: {annotation!r} cannot be read from JSON: {error}"
+            f"{owner}: values of the type {annotation!r} cannot be decoded from JSON: {error}"
         ) from error
 
 

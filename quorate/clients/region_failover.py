@@ -39,8 +39,9 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
             return view
         if time.monotonic() > give_up_at:
             raise NotCaughtUp(
-                f"the switchover to {region} is not finished, and the cluster continues it: check "
-                "in `quorate cluster members` that all members of that region are connected"
+                f"the wait timed out, and the switchover to the region {region} is not finished. "
+                "The cluster continues the switchover: check in `quorate cluster members` that "
+                "all members of that region are connected"
             )
         await asyncio.sleep(POLL_SECONDS)
 
@@ -128,9 +129,10 @@ async def fail_over(client: Client, region: str, *, force: bool = False) -> View
     ]
     if leaders and not force:
         raise Conflict(
-            f"the primary still answers: {leaders[0]} leads. If it reaches the standby, use "
-            f"`quorate cluster switchover --to {region}`. If not, stop its nodes first, or accept "
-            "with --force that both regions run jobs until the network is back"
+            f"the failover was refused, because the primary still answers and {leaders[0]} "
+            "is its leader. If the primary can reach the standby, use `quorate cluster switchover "
+            f"--to {region}`. If not, stop the primary's nodes first, or accept with --force that "
+            "both regions run jobs until the network is back"
         )
     async with client_of(client, url) as single:
         found: View = await single.transport.json(

@@ -73,7 +73,8 @@ class _Guarded:
         except BaseException as raised:
             if raised is not error:
                 logger.warning(
-                    "a job watcher (tracing or monitoring hook) has failed; its error is ignored",
+                    "a job watcher (a tracing or monitoring integration) raised an exception, "
+                    "which is ignored and does not affect the job",
                     exc_info=True,
                 )
         return False
@@ -85,6 +86,7 @@ def harmless() -> Iterator[None]:
         yield
     except Exception:
         logger.warning(
-            "a job watcher (tracing or monitoring hook) has failed; its error is ignored",
+            "a job watcher (a tracing or monitoring integration) raised an exception, which is "
+            "ignored and does not affect the job",
             exc_info=True,
         )

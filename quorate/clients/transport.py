@@ -333,7 +333,8 @@ class Transport:
                 if unknown is not None and refusal is not None:
                     why = str(refusal).partition(";")[0]  # the rest says that nothing was applied
                     raise OutcomeUnknown(
-                        f"{why}; an earlier try of the request may have been applied: {unknown}",
+                        f"{why}; the cluster did not confirm an earlier try of the request, which "
+                        f"may have been applied: {unknown}",
                         status=refusal.status,
                     )
                 raise unknown or refusal or Unavailable("; ".join(silent.values()))

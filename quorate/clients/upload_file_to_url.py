@@ -41,9 +41,9 @@ def require_known(address: str) -> None:
         fsspec.get_filesystem_class(address.partition("://")[0])
     except (ImportError, ValueError) as error:
         raise QuorateError(
-            f"{without_credentials(address)} cannot be written to ({error}): run pip "
-            "install 'quorate[stores]' and install the fsspec package for this URL "
-            "scheme, or use a signed https address"
+            f"the backup cannot be uploaded to {without_credentials(address)} ({error}): run pip "
+            "install 'quorate[stores]' and install the fsspec package for this URL scheme, or use "
+            "a signed https address"
         ) from error
 
 
@@ -59,7 +59,7 @@ async def upload(session: aiohttp.ClientSession, path: Path, address: str) -> No
         raise
     except Exception as error:  # Each storage library has its own exceptions.
         why = without_credentials(f"{address}: {str(error) or type(error).__name__}")
-        raise Unavailable(f"the file could not be uploaded to {why}") from error
+        raise Unavailable(f"the backup could not be uploaded to {why}") from error
 
 
 def _takes_put(address: str) -> bool:

@@ -447,7 +447,7 @@ async def test_the_client_warns_of_a_cell_that_still_accepts_a_revoked_key(
     monkeypatch.setattr(directory_replication, "COPY_SECONDS", 0.01)
     async with Client(plain.url("home"), key=ADMIN) as client:
         await client.access.revoke(red.split("_")[1])
-    assert "accept the revoked key until they reach the home cell again: c2" in caplog.text
+    assert "still accept it until they reach the home cell again: c2" in caplog.text
 
 
 def test_no_default_error_speaks_of_cells() -> None:

@@ -186,7 +186,10 @@ def test_a_proxy_gets_its_password_its_prefix_and_its_redirects(server: Server) 
 def test_the_key_does_not_follow_a_redirect_to_another_host(server: Server) -> None:
     elsewhere = server.url.replace("127.0.0.1", "localhost").encode()
     server.answers = [sized(b"", b"HTTP/1.1 302 Found\r\nLocation: %b/in\r\n" % elsewhere)]
-    with client_of(server.url, "qrt_1_ab") as client, pytest.raises(Unavailable, match="not shown"):
+    with (
+        client_of(server.url, "qrt_1_ab") as client,
+        pytest.raises(Unavailable, match="redirect was not followed"),
+    ):
         client.upgrade()
     assert len(server.heads) == 1
 

@@ -66,7 +66,9 @@ async def test_a_wait_for_a_task_that_nobody_has_can_end(
 ) -> None:
     waiting = ("submit", "simualte", "--wait", "--wait-timeout")
     assert await cli(observed, *waiting, "0.01") == 1
-    assert capsys.readouterr().err.startswith("quorate: job 1 is still pending")
+    assert capsys.readouterr().err.startswith(
+        "quorate: the wait timed out, and job 1 is still pending"
+    )
     assert await cli(observed, *waiting, "soon") == 2
     assert await cli(observed, "submit", "simulate", "--wait-timeout", "5") == 2
     assert job_count(observed) == 1

@@ -183,7 +183,8 @@ def test_a_refusal_is_told_rather_than_the_silence_after_it() -> None:
             await Silence(15, first=refused).request("GET", "/v1/stats")
         with pytest.raises(
             OutcomeUnknown,
-            match=r"^no quorum; an earlier try of the request may have been applied: no answer$",
+            match=r"^no quorum; the cluster did not confirm an earlier try of the request, "
+            r"which may have been applied: no answer$",
         ):
             await Silence(15, first=refused).request("POST", "/v1/jobs")
 

@@ -71,7 +71,7 @@ def test_what_is_no_key_is_refused_before_anything_is_asked(
     with pytest.raises(ValueError, match="cannot be read"):
         Credentials()
     file.write_bytes(content)
-    with pytest.raises(ValueError, match="holds no key"):
+    with pytest.raises(ValueError, match="holds no API key"):
         Credentials()
 
 
@@ -92,7 +92,7 @@ async def test_the_key_is_shown_to_nodes_and_to_nobody_they_send_it_to() -> None
         async with Client(url, key=KEY, retry_seconds=0.1, follow_members=False) as client:
             with pytest.raises(AccessDenied, match="not valid here"):
                 await client.jobs.get("1")
-            with pytest.raises(Exception, match="not shown the key"):
+            with pytest.raises(Exception, match="would send the API key to another host"):
                 await client.stats()
         behind = f"http://ann:pw@{url}"
         async with Client(behind, key=KEY, retry_seconds=0.1, follow_members=False) as client:

@@ -46,7 +46,7 @@ def test_a_restored_cluster_does_not_fill_the_disk(
     usage = SimpleNamespace(free=10 << 20)
     monkeypatch.setattr(shared_restore_steps.shutil, "disk_usage", lambda folder: usage)
     shared_restore_steps.check_space(tmp_path, 5 << 20)
-    with pytest.raises(DrillError, match="10 MiB free, the restored nodes may need 12"):
+    with pytest.raises(DrillError, match="10 MiB free, but the drill's restored nodes may need 12"):
         shared_restore_steps.check_space(tmp_path, 6 << 20)
 
 

@@ -251,7 +251,7 @@ def test_a_report_says_it_for_people_and_for_programs(tmp_path: Path) -> None:
 def test_the_newest_backup_is_taken_and_its_log_stands_still(tmp_path: Path) -> None:
     kept, frozen = tmp_path / "kept", tmp_path / "frozen"
     kept.mkdir()
-    with pytest.raises(DrillError, match=r"no full-\*\.tar"):
+    with pytest.raises(DrillError, match=r"no full backup \(full-\*\.tar\)"):
         newest_backup(kept)
     for index in (7, 12):
         (kept / f"full-{index:020d}-{1:014d}.tar").write_text(str(index))
@@ -302,7 +302,7 @@ def test_a_drill_takes_only_what_it_restores_and_copies_only_what_grows(
         ),
         (["backup", "--jobs", "0"], "--jobs must be more than 0"),
         (["dr", "--kept-log", "no/such/folder"], "--kept-log cannot be used: "),
-        (["dr", "--kept-log", "."], "has no full-*.tar"),
+        (["dr", "--kept-log", "."], "has no full backup (full-*.tar)"),
     ],
 )
 def test_what_cannot_pass_is_refused_before_the_cluster_is_asked(

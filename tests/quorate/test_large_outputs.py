@@ -389,7 +389,7 @@ def test_nothing_is_read_but_what_workers_wrote_there(
     good = {"$stored": f"memory://outputs/{NAME}", "bytes": 3}
     with pytest.raises(OutputRefused):  # before the good one is read
         outputs.fill(json.dumps([good, {"$stored": address, "bytes": 3}]).encode())
-    with pytest.raises(OutputRefused, match=f"{STORED_BYTES_MAX} are allowed"):
+    with pytest.raises(OutputRefused, match=f"at most {STORED_BYTES_MAX} bytes can be loaded"):
         outputs.fill(json.dumps([{**good, "bytes": STORED_BYTES_MAX // 2 + 1}] * 2).encode())
 
 

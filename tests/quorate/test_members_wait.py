@@ -32,7 +32,7 @@ async def test_a_node_that_does_not_run_is_told_of_before_the_time_is_up(
 ) -> None:
     monkeypatch.setattr(members, "SILENT_S", 0.0)
     told: list[str] = []
-    with pytest.raises(NotCaughtUp, match="check that it is running"):
+    with pytest.raises(NotCaughtUp, match="check that it was started"):
         await Told().wait_voting("n4:7001", 0.2, on_silence=told.append)
     (text,) = told
     assert "check its output for the reason" in text

@@ -45,7 +45,7 @@ def test_a_name_keeps_its_characters() -> None:
 @pytest.mark.parametrize("name", ["", ".", ".."])
 async def test_a_name_that_no_path_can_have_is_sent_nowhere(name: str, url: str) -> None:
     async with Client(url) as client:
-        with pytest.raises(ValidationError, match="say which queue is meant"):
+        with pytest.raises(ValidationError, match="does not name a valid queue"):
             await client.queues.pause(name)
 
 
@@ -55,4 +55,4 @@ def test_every_noun_says_that_its_name_is_missing(
 ) -> None:
     assert run(["--nodes", url, *command.split(), ""]) in (1, 2)
     told = capsys.readouterr().err
-    assert "is meant: the name or id is empty" in told
+    assert "was not sent: the name or id is empty" in told

@@ -268,5 +268,7 @@ async def test_windows_are_texts_wherever_they_are_said(
     assert schedule_fields({"windows": WINDOWS[0]})["windows"] == AS_SENT[:1]
     moments = "2037-01-01T00:00:00Z/2037-01-02T00:00:00+01:00[Europe/Berlin]"
     assert schedule_fields({"blackouts": [moments]})["blackouts"][0]["from"] == moments[:20]
-    with pytest.raises(ValueError, match="'9am' is not a valid window: write 22:00-06:00"):
+    with pytest.raises(
+        ValueError, match="'9am' is not a valid time window for a schedule: write 22:00-06:00"
+    ):
         schedule_fields({"windows": ["9am"]})

@@ -144,7 +144,10 @@ async def test_files_are_applied(
         (("create", "t"), "exactly one of --cron, --every and --at"),
         (("create", "t", "--cron", "@daily", "--every", "5"), "exactly one"),
         (("create", "t", "--every", "soon"), "duration"),
-        (("create", "t", "--cron", "@daily", "--window", "22:00"), "not a valid window"),
+        (
+            ("create", "t", "--cron", "@daily", "--window", "22:00"),
+            "not a valid time window for a schedule",
+        ),
         (("create", "t", "--cron", "@daily", "--overlap", "perhaps"), "invalid choice"),
         (("create", "t", "--cron", "@daily", "--payload", "{"), "is not JSON"),
         (("apply", "--cron", "@daily"), "name the schedule and its task"),

@@ -100,7 +100,7 @@ async def test_the_client_lists_gets_sets_and_deletes(url: str) -> None:
         assert await client.gadgets.list() == [made]
         await client.gadgets.delete("a")
         assert await client.gadgets.list(consistency="leader") == []
-        with pytest.raises(ValidationError, match="say which gadget is meant"):
+        with pytest.raises(ValidationError, match="does not name a valid gadget"):
             await client.gadgets.get("")
 
 

@@ -124,7 +124,7 @@ async def test_they_are_what_each_would_be_alone(
         (anything, [1.0, math.nan], "JSON cannot represent the number nan"),
         (anything, [[None], [math.inf]], "JSON cannot represent the number inf"),
         (anything, ["a", "\ud800"], "cannot be converted to JSON"),
-        (anything, [1, msgspec.Raw(b"2, 3")], "does not fit"),
+        (anything, [1, msgspec.Raw(b"2, 3")], "does not match its declared type"),
         (shrink, [Photo("a"), {"size": 2}], "missing required field `path`"),
     ],
 )

@@ -45,7 +45,10 @@ def read_as(decode: payloads.Decoder, text: bytes, key: bytes) -> Any:
     try:
         return decode(text)
     except PayloadInvalid as error:
-        name, message = names.shown(key), str(error).removeprefix("the payload does not fit: ")
+        name, message = (
+            names.shown(key),
+            str(error).removeprefix("the payload does not match its declared type: "),
+        )
         raise StepRefused(
             f"the saved result of {name!r} does not fit its current type: {message}. Make "
             "the type accept it, with a default for example, and resume with `quorate "

@@ -35,7 +35,7 @@ class Credentials:
         self._read: tuple[float, int] | None = None  # The file's modification time and size.
         self._cell = bare(os.environ.get("QUORATE_CELL", ""))
         if self._key is not None:
-            self._key = self._in_cell(_checked(self._key, "the key"))
+            self._key = self._in_cell(_checked(self._key, "the value of key= or QUORATE_KEY"))
         elif self._file is not None:
             self._reload()
         elif self._cell:
@@ -81,8 +81,8 @@ class Credentials:
                 self._read = facts.st_mtime, facts.st_size
         except OSError as error:
             raise ValueError(
-                f"the key file {str(self._file)!r} cannot be read ({error.strerror}): "
-                "check its path and permissions"
+                f"the API key file {str(self._file)!r} cannot be read ({error.strerror}): check "
+                "its path and permissions"
             ) from None
 
     async def show(
@@ -117,9 +117,9 @@ def require_same_host(here: URL, there: URL) -> None:
     """Rejects a redirect to another host, such as a sign-in page, which must not see the key."""
     if there.host != here.host:
         raise aiohttp.ClientPayloadError(
-            f"{here.host} redirects this request to {there.host}, which is not shown the "
-            "key because it is another host: configure the addresses of the nodes "
-            "themselves"
+            f"{here.host} redirects this request to {there.host}. The redirect was not followed, "
+            "because it would send the API key to another host: configure the addresses of the "
+            "nodes themselves"
         )
 
 
@@ -134,7 +134,7 @@ def _checked(text: str, what: str) -> str:
     key = text.strip()
     if not key or not key.isascii() or not key.isprintable() or " " in key:
         raise ValueError(
-            f"{what} holds no key in a valid format: use the key that `quorate access create` "
+            f"{what} holds no API key in a valid format: use the key that `quorate access create` "
             "printed"
         )
     return key

@@ -113,7 +113,10 @@ class FastConnection(asyncio.Protocol):
             return
         if answer.status in REDIRECTS:
             self._lose(
-                NotPlainError("the request was redirected, so the fast connection cannot handle it")
+                NotPlainError(
+                    "the node redirected the request, and the client's fast-path connection does "
+                    "not follow redirects"
+                )
             )
             return
         self._answer.set_result(answer)

@@ -89,7 +89,7 @@ class Origin:
         fields = ""
         for name, value in head.items():
             if "\n" in value or "\r" in value:
-                raise ValueError(f"The header {name} must not contain a line break.")
+                raise ValueError(f"The HTTP header {name} must not contain a line break.")
             fields += f"{name}: {value}\r\n"
         if key is not None:
             own = f"{KEY_HEADER}: " if "Authorization" in head else self._key_field
@@ -181,7 +181,7 @@ class ResponseParser:
         while (end := buffer.find(b"\r\n", 0, HEAD_BYTES_MAX)) >= 0:
             digits = buffer[:end].partition(b";")[0].strip()
             if not _is_chunk_size(digits):
-                raise ValueError("the response has an invalid chunk")
+                raise ValueError("the response has an invalid HTTP chunk size")
             size = int(digits, 16)
             if size == 0:
                 end = buffer.find(HEAD_END, end)  # Trailers may come first.
@@ -192,7 +192,7 @@ class ResponseParser:
             chunks.append(buffer[end + 2 : stop])
             del buffer[: stop + 2]
         if len(buffer) >= HEAD_BYTES_MAX:
-            raise ValueError("the response has an invalid chunk")
+            raise ValueError("the response has an HTTP chunk header that is too long")
         return None
 
     def _finish(self, used: int, body: bytes) -> Answer:

@@ -196,7 +196,10 @@ class _Follower:
             )
         members = [(member.id, member.http) for member in reported.members]
         if not addresses.learn_of_generation(reported.generation, members, node, time.monotonic()):
-            raise ValueError(f"{node} belongs to a primary that a failover has replaced")
+            raise ValueError(
+                f"the member list of the node {node} is ignored, because the node belongs to a "
+                "former primary region that a failover has replaced"
+            )
         is_news, self._epoch = reported.epoch != self._epoch, reported.epoch
         longer_seconds = min(2 * self._hold_seconds, HOLD_MAX_SECONDS)
         self._hold_seconds = HOLD_FIRST_SECONDS if is_news else longer_seconds

@@ -14,5 +14,7 @@ def path_of(noun: str, name: str, *verbs: str) -> str:
     if not name or name in FOLDERS:
         what = "job" if noun == "dlq" else noun.rpartition("/")[2].removesuffix("s")
         given = f"{name!r} cannot be used as a name in a URL" if name else "the name or id is empty"
-        raise ValidationError(f"the request does not say which {what} is meant: {given}")
+        raise ValidationError(
+            f"the request does not name a valid {what}, so it was not sent: {given}"
+        )
     return "/".join(["/v1", noun, quote(name, safe=""), *verbs])

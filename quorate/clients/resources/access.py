@@ -147,8 +147,8 @@ class Access(Resource[AccessView]):
         response = await self._transport.request("DELETE", self._keys._at(key_id))
         if behind := response.headers.get(CELLS_BEHIND_HEADER):
             logger.warning(
-                "these cells could not be reached, and accept the revoked key until they reach "
-                "the home cell again: %s",
+                "the API key is revoked, but these cells could not be reached, and still accept "
+                "it until they reach the home cell again: %s",
                 behind,
             )
 

@@ -47,8 +47,8 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
         """
         if bool(escalate_to) != (escalate_after is not None):
             raise ValueError(
-                "an escalation needs both its channels and its delay: give escalate_to together "
-                "with escalate_after"
+                "an alert's escalation needs both its channels and its delay: give escalate_to "
+                "together with escalate_after"
             )
         escalation = None
         if escalate_after is not None:

@@ -109,7 +109,7 @@ class Backups:
                 return answer.content_length or 0
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             raise Unavailable(
-                f"cannot ask for the size of the log at {node}: "
+                f"cannot ask the node {node} for the size of its Raft log: "
                 f"{str(error) or type(error).__name__}"
             ) from error
 

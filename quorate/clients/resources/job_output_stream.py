@@ -91,7 +91,8 @@ class Stream(Generic[R]):
         """Returns the task's result. The stream must have ended."""
         if not self._result:
             raise asyncio.InvalidStateError(
-                "the stream has not ended yet: read it to the end, or use `await job.result()`"
+                "the job's result is not available, because its output stream has not ended yet: "
+                "read the stream to the end, or use `await job.result()`"
             )
         return self._result[0]
 

@@ -302,5 +302,5 @@ def _read(text: bytes, kind: Any, what: str) -> Any:
             return msgspec.json.decode(text, type=Raw)
         return payloads.decoder_for(kind, what)(text)
     except (PayloadInvalid, msgspec.DecodeError) as error:
-        reason = str(error).removeprefix("the payload does not fit: ")
-        raise PayloadInvalid(f"{what} does not fit its type: {reason}") from None
+        reason = str(error).removeprefix("the payload does not match its declared type: ")
+        raise PayloadInvalid(f"{what} does not match its declared type: {reason}") from None

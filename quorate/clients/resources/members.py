@@ -90,13 +90,14 @@ class Members(Resource[MemberView]):
                 return found
             if found.disk_full:
                 raise NotCaughtUp(
-                    f"the node {member_id} cannot catch up, as its disk is full: free space "
-                    "there, and it votes as soon as it has the log"
+                    f"the node {member_id} cannot catch up with the Raft log, because its disk is "
+                    "full: free space there, and the node becomes a voter once it has caught up"
                 )
             if sync_async_bridge.now() >= give_up_at:
                 raise NotCaughtUp(
-                    f"the node {member_id} does not vote yet: check that it is running with an "
-                    "empty data folder, --join and --peers, and read its log"
+                    f"the wait timed out, and the added node {member_id} is not a voter yet: "
+                    "check that it was started with an empty data folder, --join and --peers, and "
+                    "read its log output"
                 )
             if (
                 on_silence is not None

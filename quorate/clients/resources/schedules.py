@@ -433,5 +433,7 @@ def _when(
     }  # fmt: skip
     chosen = {name: value for name, value in given.items() if value is not None}
     if len(chosen) != 1:
-        raise ValueError("give exactly one of schedule, every, at and any_of")
+        raise ValueError(
+            "a schedule needs exactly one of the arguments `schedule`, `every`, `at` and `any_of`"
+        )
     return chosen

@@ -128,9 +128,9 @@ class Templates(Named[TemplateView]):
             version = version_before(history)
             if not version:
                 raise Conflict(
-                    f"no other version of template {name} was used before. A version holds "
-                    "parameters and options, never code: to undo a change to the task's code, "
-                    "deploy the earlier release of its workers"
+                    f"template {name} cannot be rolled back, because no other version of it was "
+                    "active before. A version holds parameters and options, never code: to undo a "
+                    "change to the task's code, deploy the earlier release of its workers"
                 )
             if_version = if_version or history.activations[0].version
         # Without it, a resent request could revert somebody else's change.

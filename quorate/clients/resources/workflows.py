@@ -358,7 +358,10 @@ class Run:
             if view.finished:
                 return view
             if give_up_at is not None and sync_async_bridge.now() >= give_up_at:
-                raise ResultTimeout(f"workflow {self.id} is still {view.status}{_held_back(view)}")
+                raise ResultTimeout(
+                    f"the wait timed out, and workflow {self.id} is still "
+                    f"{view.status}{_held_back(view)}"
+                )
 
     async def result(self, timeout: Duration | None = None) -> Any:
         """Waits for the workflow and returns its last step's result. If there are several final

@@ -101,7 +101,9 @@ def _check(spec: ScheduleSpec) -> None:
     try:
         check_schedule_request(spec.id, {"name": spec.name, **schedule_fields(spec.options)})
     except (PayloadInvalid, ValueError) as error:
-        raise TaskDefinitionError(f"schedule {spec.id} cannot be declared: {error}") from None
+        raise TaskDefinitionError(
+            f"the options of the schedule {spec.id} are invalid: {error}"
+        ) from None
 
 
 def _id(main: str | None, name: str) -> str:
@@ -167,7 +169,8 @@ class Beat:
                 pause = self._check(name, entries[name])
             except Exception:
                 logger.exception(
-                    "the beat_schedule entry %r failed, and will be checked again", name
+                    "beat could not check or send the beat_schedule entry %r, and will try again",
+                    name,
                 )
                 pause = ERROR_PAUSE_SECONDS
             if django_connections.are_used():

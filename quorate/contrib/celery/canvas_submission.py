@@ -90,7 +90,8 @@ def _check(app: Celery, plan: Plan, *, is_part: bool = False) -> None:
             if options.get(name) is not None and (links or not is_plain):
                 raise TypeError(
                     f"task {task.task}: {name}= is not supported in a chain or chord or with "
-                    "callbacks. Give it to a single task that sends the canvas."
+                    "callbacks. Pass the option to a single task, and let that task send the "
+                    "chain, chord or callbacks."
                 )
         for each in links:
             _check(app, plans.plan_of(signature(each)))

@@ -57,7 +57,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--workdir", help="the working directory")
     commands = parser.add_subparsers(dest="command", required=True, metavar="worker|beat")
-    worker = commands.add_parser("worker", help="run tasks until the process gets a signal")
+    worker = commands.add_parser(
+        "worker", help="run Celery tasks until the worker is stopped with SIGTERM or Ctrl-C"
+    )
     beat = commands.add_parser(
         "beat",
         help=(
@@ -73,7 +75,9 @@ def _parser() -> argparse.ArgumentParser:
         each.add_argument(
             "-S",
             "--scheduler",
-            help="the setting beat_scheduler; only Celery's default is accepted",
+            help=(
+                "Celery's beat scheduler class (beat_scheduler); only the default class is accepted"
+            ),
         )
         each.add_argument("--pidfile", help="ignored")
     add = worker.add_argument

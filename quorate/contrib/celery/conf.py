@@ -219,7 +219,7 @@ class Settings(MutableMapping[str, Any]):
         try:
             return self[name]
         except KeyError:
-            raise AttributeError(f"there is no setting {name}") from None
+            raise AttributeError(f"the Celery configuration has no setting {name}") from None
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name.startswith("_"):
@@ -274,7 +274,7 @@ def _check(name: str, value: Any) -> None:
         if value in ("msgpack", "yaml"):
             logger.info("%s=%r: tasks are sent as JSON, so this setting is ignored", name, value)
     if name in ACKS and value is False:
-        raise ImproperlyConfigured(f"the setting {name}=False cannot be used: {ACKED}")
+        raise ImproperlyConfigured(f"the Celery settings have {name}=False: {ACKED}")
     if name == "beat_scheduler" and value not in BEATS:
         raise ImproperlyConfigured(
             f"beat_scheduler={value!r} is not supported, because the cluster runs the "

@@ -187,7 +187,7 @@ class Store:
         except AccessDenied as error:
             raise AccessDenied(
                 f"Task {task_id} was not revoked. It is running or has no job yet, so revoking it "
-                f"needs a key that may submit to the queue {self._queue!r}: {error}",
+                f"needs an API key that may submit to the queue {self._queue!r}: {error}",
                 status=error.status,
             ) from error
         if self.client.transport.credentials.key() is None:

@@ -73,9 +73,9 @@ class _Gone(MetaPathFinder):
 
 if NAME in sys.modules and sys.modules[NAME].__name__ == NAME:
     raise ImportError(
-        "celery has been imported before: put `import quorate.celery.instead` into the first line "
-        "of the package of your project. If pytest has done it for its plugin, uninstall "
-        "pytest-celery"
+        "the real celery package is already imported, so Quorate cannot replace it: make `import "
+        "quorate.celery.instead` the first line of your project's __init__.py. If pytest imported "
+        "celery for its plugin, uninstall pytest-celery"
     )
 if not any(isinstance(finder, _Instead) for finder in sys.meta_path):
     sys.meta_path.insert(0, _Instead(NAME, "quorate.celery"))

@@ -170,9 +170,10 @@ def _results(header: Member, outcomes: dict[int, tuple[str, State | None]]) -> l
         results.append(state["meta"])
     if missing := sorted(set(range(header.index)) - outcomes.keys()):
         raise ChordError(
-            f"The result of task number {missing[0]} in the header is not available. Its job was "
-            "purged, is older than the cluster's history, was lost in a restore from a backup "
-            "without history, or is hidden from this worker's key. Send the chord again."
+            f"The result of task number {missing[0]} in the chord's header is not available. Its "
+            "job was purged, is older than the cluster's history, was lost in a restore from a "
+            "backup without history, or is hidden from this worker's API key. Send the chord "
+            "again."
         )
     return results
 

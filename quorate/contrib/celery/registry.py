@@ -120,7 +120,7 @@ def _check(name: str, options: Mapping[str, Any]) -> None:
         )
     for option in options.keys() & {name.removeprefix("task_") for name in ACKS}:
         if options[option] is False:
-            raise ImproperlyConfigured(f"task {name} cannot have {option}=False: {ACKED}")
+            raise ImproperlyConfigured(f"task {name} has {option}=False: {ACKED}")
     if unused := sorted(options.keys() & UNUSED):
         logger.info("task %s: these options are ignored: %s", name, ", ".join(unused))
 

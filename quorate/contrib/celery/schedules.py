@@ -81,7 +81,8 @@ class crontab:
     ) -> None:
         if strange := more.keys() - {"app"}:
             raise ImproperlyConfigured(
-                f"crontab does not support the argument {', '.join(sorted(strange))}. Remove it"
+                f"Celery's crontab() does not support the argument {', '.join(sorted(strange))} "
+                "on Quorate. Remove it"
             )
         fields = map(_text, (minute, hour, day_of_month, month_of_year, day_of_week))
         self.fields = tuple(fields)

@@ -103,7 +103,9 @@ def _exactly(value: Any, codec: Codec) -> Any:
     try:
         data = codec[0](value)
     except Exception as error:
-        raise EncodeError(f"the serializer cannot encode {kind.__name__}: {error}") from error
+        raise EncodeError(
+            f"the custom Celery serializer cannot encode a value of type {kind.__name__}: {error}"
+        ) from error
     if isinstance(data, str):
         return {TYPE: "custom", VALUE: data}
     return {TYPE: "custom-bytes", VALUE: base64.b64encode(data).decode()}

@@ -54,7 +54,10 @@ def read_options(given: Mapping[str, Any]) -> Options:
     own = {name: value for name, value in given.items() if name in Options.__struct_fields__}
     rest = {name: value for name, value in given.items() if name not in own}
     if "job" in own:
-        raise ValueError("put job options directly in OPTIONS, not in 'job'")
+        raise ValueError(
+            "OPTIONS in Django's TASKS setting has no entry 'job': put job options such as "
+            "max_retries directly in OPTIONS"
+        )
     _require_known(rest, {*Options.__struct_fields__} - {"job"})
     check_task("any", rest)
     return Options(**own, job={"max_retries": 0, **rest})

@@ -26,7 +26,10 @@ KINDS = {
 def database_of(alias: str) -> Database:
     """Returns the database of an alias. Raises ValueError if it is unknown or not supported."""
     if alias not in connections:
-        raise ValueError(f"no database {alias!r}: DATABASES has {', '.join(connections)}")
+        raise ValueError(
+            f"there is no database {alias!r} in Django's settings: DATABASES has "
+            f"{', '.join(connections)}"
+        )
     vendor = connections[alias].vendor
     if vendor not in KINDS:
         raise ValueError(

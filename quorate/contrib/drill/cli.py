@@ -78,8 +78,10 @@ def _common(parser: argparse.ArgumentParser) -> None:
         "--rto-seconds",
         scope="drill",
         type=seconds,
-        help="the recovery time objective (default: 120; switchover: 3; region-failover: 30; dr: "
-        "900)",
+        help=(
+            "the recovery time objective: how many seconds the recovery may take (default: 120; "
+            "switchover: 3; region-failover: 30; dr: 900)"
+        ),
     )
 
 
@@ -114,10 +116,13 @@ def _region_failover(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--start-command",
-        help="a command that moves such a node's data folder away and starts the node with --join; "
-        "the drill then adds the nodes and switches back. Without it, the standby stays primary",
+        help=(
+            "a command that moves a killed node's data folder away and starts the node with "
+            "--join; the drill then adds the nodes and switches back. Without it, the standby "
+            "stays primary"
+        ),
     )
-    text = "the recovery point objective: how much work may be lost (default: 300)"
+    text = "the recovery point objective: how many seconds of work may be lost (default: 300)"
     option(parser, "--rpo-seconds", scope="drill", type=seconds, help=text)
 
 
@@ -135,8 +140,8 @@ def _restoring(parser: argparse.ArgumentParser, name: str) -> None:
             "--kept-log",
             scope="drill",
             help=(
-                "the cluster's folder under backup_folder; restore from its newest backup "
-                "and archived log"
+                "restore from the newest backup and the archived Raft log in this folder, "
+                "<backup_folder>/<cluster id>"
             ),
         )
         option(
@@ -145,8 +150,8 @@ def _restoring(parser: argparse.ArgumentParser, name: str) -> None:
             scope="drill",
             type=seconds,
             help=(
-                "the recovery point objective: how much work may be lost (default: 5 with "
-                "--kept-log, else the backup's age)"
+                "the recovery point objective: how many seconds of work may be lost (default: 5 "
+                "with --kept-log, else the backup's age)"
             ),
         )
 

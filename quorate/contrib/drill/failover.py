@@ -203,6 +203,6 @@ def check_majority(members: Sequence[Mapping[str, Any]], leader: str) -> None:
     others = sum(member["connected"] for member in voters if member["id"] != leader)
     if 2 * others <= len(voters):
         raise DrillError(
-            f"only {others} of {len(voters)} voters are connected besides the leader: the "
-            "cluster would lose its quorum without it"
+            "the drill will not kill the leader, because the cluster would lose its quorum: only "
+            f"{others} of {len(voters)} voters are connected besides the leader"
         )

@@ -26,7 +26,9 @@ def parse(line: str) -> tuple[str, ...]:
     try:
         words = tuple(shlex.split(line))
     except ValueError as error:
-        raise DrillError(f"the drill's command {line!r} cannot be read: {error}") from None
+        raise DrillError(
+            f"the drill's command {line!r} is not a valid command line: {error}"
+        ) from None
     if not words or shutil.which(words[0]) is None:
         raise DrillError(f"the drill's command {line!r} names no program that can be run")
     return words
@@ -58,7 +60,8 @@ class Command:
             await asyncio.sleep(POLL_SECONDS)
         if code:
             last_line = self._log.read_text(errors="replace").strip().splitlines()[-1:]
-            raise DrillError(": ".join([f"{self._text!r} ended with exit code {code}", *last_line]))
+            failure = f"the drill's command {self._text!r} ended with exit code {code}"
+            raise DrillError(": ".join([failure, *last_line]))
         return self._text
 
     def end(self) -> None:

@@ -74,7 +74,9 @@ class Switchover(Failover):
         troubles = [f"{m['id']} is not connected" for m in members if not m["connected"]]
         troubles += [text for text in view["warnings"] if f" in {self.standby} " in text]
         if troubles:
-            raise DrillError(f"the standby is not ready: {troubles[0]}")
+            raise DrillError(
+                f"the drill cannot start, because the standby region is not ready: {troubles[0]}"
+            )
         self.primary = regions["primary"]
         self.old_members = [m for m in view["members"] if m["region"] == self.primary]
         lag = criteria.seconds_text(max(member["lag_seconds"] for member in members))

@@ -39,7 +39,8 @@ def newest_backup(folder: Path) -> Path:
     fulls = sorted(path for path in folder.iterdir() if FULL.fullmatch(path.name))
     if not fulls:
         raise DrillError(
-            f"the backup folder {folder} has no full-*.tar: name <backup_folder>/<cluster id>"
+            f"the folder {folder} has no full backup (full-*.tar): pass the cluster's own folder, "
+            "<backup_folder>/<cluster id>"
         )
     return fulls[-1]
 

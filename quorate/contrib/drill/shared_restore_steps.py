@@ -26,8 +26,8 @@ def check_space(folder: Path, size: int) -> None:
     free = shutil.disk_usage(folder).free
     if free < 2 * size:
         raise DrillError(
-            f"{folder.parent} has {free >> 20} MiB free, the restored nodes may need "
-            f"{2 * size >> 20}: name another folder in TMPDIR"
+            f"{folder.parent} has {free >> 20} MiB free, but the drill's restored nodes may need "
+            f"{2 * size >> 20} MiB: set TMPDIR to a folder with more space"
         )
 
 

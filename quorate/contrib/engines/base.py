@@ -256,7 +256,11 @@ async def patiently(call: Callable[[], Awaitable[T]]) -> T:
             now = loop.time()
             if not away_since or now - began > STEADY_SECONDS:
                 away_since = now
-                logger.warning("The engine of a job is unavailable, retrying: %s", error)
+                logger.warning(
+                    "A job's external engine (Docker, Kubernetes, Ray or Dask) is unavailable, "
+                    "retrying: %s",
+                    error,
+                )
             if now - away_since > AWAY_SECONDS:
                 raise RetryLater(AWAY_PAUSE_SECONDS, str(error)) from None
         await asyncio.sleep(PAUSE_SECONDS)

@@ -50,7 +50,9 @@ async def end_leftovers(executors: Iterable[Executor], connect: Callable[..., Tr
                     await cleaner.sweep(at_all=look % ALL_EVERY == 0)
                 except (EngineAway, QuorateError) as error:
                     logger.info(
-                        "the cleanup of orphaned work on an external engine is deferred: %s", error
+                        "the worker could not remove leftover containers or jobs from an external "
+                        "engine, and will try again later: %s",
+                        error,
                     )
     finally:
         await transport.close()

@@ -93,7 +93,9 @@ def _understood(text: str) -> Mapping[str, Any]:
     """Raises ValueError. Lone surrogates are accepted, because file names can contain them."""
     message = json.loads(text, parse_constant=_refuse_constant)
     if not isinstance(message, dict):
-        raise ValueError("the program's message must be a JSON object")
+        raise ValueError(
+            "a progress, checkpoint or result message on the program's stdout must be a JSON object"
+        )
     return {
         what: msgspec.convert(value, FORMS[what]) if what in FORMS else value
         for what, value in message.items()

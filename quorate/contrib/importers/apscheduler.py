@@ -161,8 +161,9 @@ def _payload(
         args = [next(iter(named.values()))] if count == 1 else []
     if args and (named or len(args) > 1) and function is None:
         raise CannotCarry(
-            f"{len(args)} positional arguments cannot be named without the function: run `quorate "
-            "schedules import module:scheduler`, or pass them as kwargs"
+            f"the APScheduler job has {len(args)} positional arguments, whose names the import "
+            "cannot know without the function: run `quorate schedules import module:scheduler`, "
+            "or pass them as kwargs"
         )
     if args:
         return plain(args[0], "an argument")
@@ -192,7 +193,8 @@ def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
         found = _any_of(state["triggers"], is_new)
     else:
         raise CannotCarry(
-            f"the trigger {name} has no equivalent: use a CronTrigger, or an OrTrigger of several"
+            f"the APScheduler trigger {name} has no equivalent: use a CronTrigger, or an "
+            "OrTrigger of several"
         )
     return _bounded(found, state)
 
@@ -210,7 +212,9 @@ def _bounded(found: dict[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
 def _moment(value: Any) -> Any:
     found = moment(value)
     if found is None:
-        raise CannotCarry(f"{value!r} is not a datetime")
+        raise CannotCarry(
+            f"the APScheduler trigger has the date {value!r}, which is not a datetime"
+        )
     return found
 
 
@@ -225,8 +229,9 @@ def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
         shared |= {name: part.pop(name) for name in ("timezone", "dst") if name in part}
         if len(zones) > 1 or part.keys() & {"start_at", "end_at", "jitter_seconds", "any_of"}:
             raise CannotCarry(
-                "the job's triggers are nested, or have their own time zones, start, end or "
-                "jitter: make a separate job for each trigger"
+                "the triggers in this APScheduler OrTrigger are nested, or have their own time "
+                "zones, start, end or jitter, so it cannot be imported: make a separate job for "
+                "each trigger"
             )
     return {"any_of": parts, **shared}
 
@@ -236,8 +241,8 @@ def _line(written: Sequence[Any]) -> str:
     given = {each["name"]: each["expressions"] for each in map(fields, written)}
     if _texts(given["week"]) != ["*"]:
         raise CannotCarry(
-            "the trigger selects weeks of the year, which have no equivalent: use days or months "
-            "instead"
+            "the APScheduler trigger selects weeks of the year, which have no equivalent: use "
+            "days or months instead"
         )
     places = [each for each in given["day"] if kind(each) == "WeekdayPositionExpression"]
     given["day"] = [each for each in given["day"] if each not in places]
@@ -248,7 +253,8 @@ def _line(written: Sequence[Any]) -> str:
     }
     if places and line["day_of_week"] != "*":
         raise CannotCarry(
-            "both `day` and `day_of_week` of the trigger name weekdays: use only one of them"
+            "both `day` and `day_of_week` of the APScheduler trigger name weekdays: use only one "
+            "of them"
         )
     if places:
         # These are alternatives to the other days, so the day field must not start with a star.

@@ -122,7 +122,9 @@ def _call_of(row: Mapping[str, Any]) -> dict[str, Any]:
         try:
             decoded[name] = json.loads(row.get(name) or "null") or None
         except ValueError as error:
-            raise CannotCarry(f"the entry's field `{name}` is not valid JSON: {error}") from None
+            raise CannotCarry(
+                f"the field `{name}` of the django-celery-beat task is not valid JSON: {error}"
+            ) from None
     options = {name: row.get(name) or None for name in ("queue", "exchange", "routing_key")}
     options |= {"expires": row.get("expire_seconds"), "priority": row.get("priority")}
     options["headers"] = decoded.pop("headers")
@@ -148,8 +150,8 @@ def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
             found = tables.get(f"{name}schedule", tables.get(name, {})).get(key)
             if found is None:
                 raise CannotCarry(
-                    f"the entry's {name} schedule {key} is missing: export all of "
-                    "django_celery_beat"
+                    f"the {name} schedule {key} is missing from the export, but a periodic task "
+                    "refers to it: export all tables of django_celery_beat"
                 )
             return {"kind": name, **found}
     return {"kind": "none"}
@@ -243,8 +245,8 @@ def _timing(
             _relative(span, timezone) if is_relative else interval(span.total_seconds(), fired_at)
         )
     raise CannotCarry(
-        f"a {kind(schedule)} schedule has no equivalent: use a crontab or an interval, or submit "
-        "the job from another task"
+        f"Celery's {kind(schedule)} schedule has no equivalent and cannot be imported: use a "
+        "crontab or an interval, or submit the job from another task"
     )
 
 

@@ -57,8 +57,8 @@ def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = Fals
         last = _number(place, match[2], high) if match[2] else high if is_open else first
         if first > last and not wraps:
             raise BackwardRange(
-                f"the {field_name(place)} range {term!r} runs backwards, which the source does not "
-                f"read as wrapping around: write {first}-{high},{low}-{last}"
+                f"the {field_name(place)} range {term!r} runs backwards, and the scheduler that "
+                f"you import from does not wrap it around: write {first}-{high},{low}-{last}"
             )
         cycle = range(first, last + 1)
         span = [*cycle] if cycle else [*range(first, high + 1), *range(low, last + 1)]
@@ -95,7 +95,10 @@ def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
 def spelled(place: int, field: Field) -> str:
     """The source's spelling if it means the same in Quorate, and otherwise a list of the values."""
     if not field.selected:
-        raise CannotCarry(f"the {field_name(place)} selects no value, so the schedule never fires")
+        raise CannotCarry(
+            f"the cron field for the {field_name(place)} selects no value, so the schedule never "
+            "fires"
+        )
     text = re.sub(r"[A-Za-z]{4,}", lambda name: name[0][:3].lower(), field.text)
     try:
         if text and set(values(place, text.lower(), "")) == set(field.selected):

@@ -148,7 +148,7 @@ class _Reader:
             assumptions += _flagged(body, flags[0])
         if not rest:
             raise CannotCarry(
-                "there is no command after the time fields: add one or delete the line"
+                "the crontab line has no command after the time fields: add one or delete the line"
             )
         if _FLOCK.match(rest):
             body["overlap"] = "skip"

@@ -57,11 +57,11 @@ def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
         try:
             if parent and parent not in parents:
                 raise CannotCarry(
-                    f"the job's parent {parent} is not in this file: export both together"
+                    f"the Dkron job's parent {parent} is not in this file: export both together"
                 )
             if _is_in_cycle(name, parents):
                 raise CannotCarry(
-                    "the job is its own ancestor, so it never runs: correct `parent_job`"
+                    "the Dkron job is its own ancestor, so it never runs: correct `parent_job`"
                 )
             if not parent:
                 entries.append(_planned(job, children, timezone))
@@ -158,7 +158,7 @@ def _following(
         if _overlap(found[0]) == "skip":
             told.append(f"runs of {names[0]} may overlap: `forbid` applies only to a schedule")
     except CannotCarry as error:
-        raise CannotCarry(f"the child job {names[0]} cannot be imported: {error}") from None
+        raise CannotCarry(f"the Dkron child job {names[0]} cannot be imported: {error}") from None
     following = _following(names[0], children, told, {*above, names[0]})
     return {**body, "on_success": following} if following else body
 
@@ -169,7 +169,7 @@ def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
     readers = {"shell": _shell, "http": _http}
     if job["executor"] not in readers:
         raise CannotCarry(
-            f"the executor {job['executor']!r} has no equivalent: write a task for it"
+            f"the Dkron executor {job['executor']!r} has no equivalent: write a task for it"
         )
     retries = str(job.get("retries") or 0).strip().removesuffix(".0")
     if not retries.isdecimal():
@@ -206,7 +206,8 @@ def _timing(job: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
     text = str(job.get("schedule") or "").strip()
     if not text or text == "@manually":
         raise CannotCarry(
-            "the job only runs manually, which needs no schedule: use `quorate submit`"
+            "the Dkron job only runs manually, so there is no schedule to import: run it with "
+            "`quorate submit`"
         )
     if text.startswith("@at "):
         return {"at": [to_rfc3339(text[4:].strip())]}

@@ -121,8 +121,8 @@ def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
     """The timing and policies of the schedule, without the task."""
     if value["kind"] != "CronJob":
         raise CannotCarry(
-            f"the kind is {value['kind']!r}, and only CronJobs are imported: create its schedule "
-            "with `quorate schedules apply`"
+            f"the Kubernetes resource is a {value['kind']!r}, and only CronJobs are imported: "
+            "create its schedule with `quorate schedules apply`"
         )
     if not _metadata(value, "name"):
         raise CannotCarry("the CronJob has no name: add `metadata: {name: ...}`")
@@ -292,5 +292,8 @@ def _resources(container: Mapping[str, Any]) -> dict[str, float]:
 def _amount(text: str) -> float:
     found = _AMOUNT.fullmatch(text)
     if found is None:
-        raise CannotCarry(f"{text!r} is not a valid quantity: write 500m, 2 or 256Mi")
+        raise CannotCarry(
+            f"{text!r} is not a valid quantity for a Kubernetes resource request: write 500m, 2 "
+            "or 256Mi"
+        )
     return float(found[1]) * (_UNITS | _BINARY)[found[2] or ""]

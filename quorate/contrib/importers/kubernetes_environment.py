@@ -71,7 +71,8 @@ class Values:
             raise CannotCarry(f"the ConfigMap {reference['name']} has no key {reference['key']}")
         kind = next(iter(source), "valueFrom")
         raise CannotCarry(
-            f"the variable {name} comes from a {kind}, which needs a pod: give it a `value`"
+            f"the CronJob's environment variable {name} comes from a {kind}, which works only in "
+            "a pod and not with --run-on worker: give it a `value`"
         )
 
     def _object(self, kind: str, namespace: str, reference: Mapping[str, Any]) -> Mapping[str, str]:
@@ -111,8 +112,9 @@ def expanded(text: str, env: Mapping[str, str]) -> str:
         value = env.get(found[2], found[0])
         if _SECRET in value and re.match(r"[\w-]", text[found.end() :]):
             raise CannotCarry(
-                f"{found[0]} is a secret, and the text after it would become part of the secret's "
-                f"name: let a shell expand it, as ${{{found[2]}}}"
+                f"the CronJob's variable {found[0]} is a secret, and after the import the text "
+                "that follows it would become part of the secret's name: let a shell expand it, "
+                f"as ${{{found[2]}}}"
             )
         return value
 

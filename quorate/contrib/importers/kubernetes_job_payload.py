@@ -106,7 +106,7 @@ def _without_duplicates(env: Sequence[Mapping[str, Any]]) -> list[Mapping[str, A
     for each in env:
         if last[each["name"]] is not each and f"$({each['name']})" in values:
             raise CannotCarry(
-                f"the variable {each['name']} is defined twice and used in a value: give one of "
-                "the definitions another name"
+                f"the CronJob's environment variable {each['name']} is defined twice and used in "
+                "a value: give one of the definitions another name"
             )
     return [each for each in env if last[each["name"]] is each]

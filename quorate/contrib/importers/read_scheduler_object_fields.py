@@ -69,7 +69,10 @@ def zone_name(value: Any) -> str | None:
 def required_zone(value: Any) -> str:
     name = zone_name(value)
     if name is None:
-        raise CannotCarry("the trigger's time zone has no name: use one such as Europe/Berlin")
+        raise CannotCarry(
+            "the time zone of an imported trigger or date has no name: use one such as "
+            "Europe/Berlin"
+        )
     return name
 
 
@@ -110,7 +113,7 @@ def _tzinfo(value: Any) -> tzinfo:
 def _of_bytes(raw: bytes) -> datetime:
     """The pickled form of a datetime: year, month, day, hour, minute, second, microseconds."""
     if len(raw) != 10:
-        raise ValueError("a datetime in the pickle is incomplete")
+        raise ValueError("a datetime in the scheduler's pickled data is incomplete")
     fold = raw[2] > 127
     micros = int.from_bytes(raw[7:])
     return datetime(

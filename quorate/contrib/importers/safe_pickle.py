@@ -58,7 +58,9 @@ def read(raw: bytes) -> Any:
     try:
         return _Reader().value(raw)
     except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
-        raise ValueError(f"this is not a scheduler's pickle: {error!r}") from None
+        raise ValueError(
+            f"the data cannot be read as pickled schedules of APScheduler or Celery beat: {error!r}"
+        ) from None
 
 
 class _Reader:
@@ -81,7 +83,7 @@ class _Reader:
                 self._stack.append(tuple(self._last(_TUPLES[name])))
             elif name not in ("PROTO", "FRAME"):
                 getattr(self, f"_{name.lower()}")(argument)
-        raise ValueError("the pickle is truncated")
+        raise ValueError("the scheduler's pickled data is truncated")
 
     def _last(self, count: int) -> list[Any]:
         found = self._stack[-count:]

@@ -44,7 +44,10 @@ def serve(address: str, worker: Worker | None = None) -> Any:
     """
     host, _, port = address.rpartition(":")
     if not port.isdecimal() or int(port) > 65_535:
-        raise ValueError(f"{address!r} is not an address: write 9464 or 0.0.0.0:9464")
+        raise ValueError(
+            f"{address!r} is not an address on which to serve Prometheus metrics: write 9464 or "
+            "0.0.0.0:9464"
+        )
     instrument()
     registry = REGISTRY
     if os.environ.get("PROMETHEUS_MULTIPROC_DIR"):

@@ -42,7 +42,7 @@ def add(group: argparse.ArgumentParser) -> None:
         scope="outbox",
         type=int,
         default=100,
-        help="the maximum number of rows (default: 100)",
+        help="the maximum number of outbox jobs to list (default: 100)",
     )
     retry = verbs.add("retry", run_retry, "retry jobs that the cluster refused", ["--json"])
     for parser in (create, relay, listing, retry):
@@ -55,7 +55,9 @@ def add(group: argparse.ArgumentParser) -> None:
             ),
         )
     retry.add_argument(
-        "ids", nargs="*", help="the row ids, as `list` shows them (default: all refused jobs)"
+        "ids",
+        nargs="*",
+        help="the outbox rows to retry, by the ids that `list` shows (default: all refused jobs)",
     )
 
 
@@ -64,7 +66,9 @@ def _address(args: argparse.Namespace) -> str:
 
     address = args.database or bare(os.environ.get(ADDRESS, ""))
     if not address:
-        raise UsageError(f"name a database, as an argument or in {ADDRESS}")
+        raise UsageError(
+            f"name the database that has the outbox table, as an argument or in {ADDRESS}"
+        )
     if "://" not in address:
         django_setup.set_up()
     return str(address)

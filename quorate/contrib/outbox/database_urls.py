@@ -112,7 +112,7 @@ def mysql_options(rest: str, driver: str) -> tuple[dict[str, Any], bool]:
             modes += ["DISABLED"] if _switch(name, value) else []
         elif known.get(plain) in MYSQL_NUMBERS:
             if not value.isdecimal():
-                raise ValueError(f"the address parameter {name} takes a whole number")
+                raise ValueError(f"the parameter {name} in the MySQL address takes a whole number")
             options[known[plain]] = int(value)
         elif known.get(plain) in MYSQL_SWITCHES:
             options[known[plain]] = _switch(name, value)
@@ -129,7 +129,7 @@ def mysql_options(rest: str, driver: str) -> tuple[dict[str, Any], bool]:
 
 def _switch(name: str, value: str) -> bool:
     if value.lower() not in (*TRUE, *FALSE):
-        raise ValueError(f"the address parameter {name} takes true or false")
+        raise ValueError(f"the parameter {name} in the MySQL address takes true or false")
     return value.lower() in TRUE
 
 
@@ -143,7 +143,9 @@ def _mysql_mode(name: str, value: str) -> str:
     if _plain(name) == "tls" and value.lower() in TRUE:  # Go's driver verifies with tls=true
         return "VERIFY_IDENTITY"
     if _plain(value) not in MYSQL_MODES:
-        raise ValueError(f"the address parameter {name} takes one of {', '.join(STRICTNESS)}")
+        raise ValueError(
+            f"the parameter {name} in the MySQL address takes one of {', '.join(STRICTNESS)}"
+        )
     return MYSQL_MODES[_plain(value)]
 
 
@@ -162,7 +164,9 @@ def _mysql_tls(mode: str, files: dict[str, str], driver: str) -> dict[str, Any]:
             context.set_ciphers(files["cipher"])
     except OSError as error:
         named = ", ".join(value for name, value in files.items() if name != "password")
-        raise ValueError(f"cannot use the TLS files of the address ({named}): {error}") from None
+        raise ValueError(
+            f"cannot use the TLS files that the MySQL address names ({named}): {error}"
+        ) from None
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # MySQL's own certificates do not pass it
     context.check_hostname = mode == "VERIFY_IDENTITY"
     # As in MySQL's client, naming a certificate authority turns REQUIRED into VERIFY_CA.

@@ -95,7 +95,10 @@ async def _submit(
 
 def _outcome_of(claim: Claim, answer: BatchAnswer) -> Outcome:
     if len(answer.ids) != len(claim.rows):
-        raise QuorateError(f"the node answered {len(answer.ids)} ids for {len(claim.rows)} jobs")
+        raise QuorateError(
+            "the response to a batch from the outbox is inconsistent: the node answered "
+            f"{len(answer.ids)} ids for {len(claim.rows)} jobs"
+        )
     refused: dict[int, str] = {}
     for item in answer.errors:
         if item.code not in NO_ROOM and not _forbids_queue(item.detail, claim.rows[item.index]):
@@ -148,7 +151,7 @@ def _timed(row: Row) -> str:
 @cache
 def _warn_of_old_feature_level() -> None:
     logger.warning(
-        "at its feature level, the cluster remembers submitted batches for only a day, "
-        "so a longer outage may submit jobs twice. Run `quorate cluster upgrade` to fix "
+        "at its current feature level, the cluster remembers the outbox relay's batches for only "
+        "a day, so a longer outage may submit jobs twice. Run `quorate cluster upgrade` to fix "
         "this"
     )

@@ -117,7 +117,8 @@ def _only_bind(session: Session, binds: dict[Any, Any]) -> Any:
 @cache
 def _warn_of_default_bind() -> None:
     logger.warning(
-        "a job was written to the default bind of a session that has several databases. The job "
-        "commits atomically only with data in that database. To choose the database, %s",
+        "an outbox job was written to the default bind of a SQLAlchemy session that has several "
+        "databases. The job commits atomically only with data in that database. To choose the "
+        "database, %s",
         HOW,
     )

@@ -274,7 +274,10 @@ def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
     found = _LONG_FRACTION.search(str(value))
     more = found[1] if found else ""
     if len(f"{parsed.microsecond:06}{more}".rstrip("0")) > kind.fraction:
-        raise Inexact(f"{value!r:.200} has more than {kind.fraction} digits after the second")
+        raise Inexact(
+            f"{value!r:.200} has more than {kind.fraction} digits of fractional seconds, which "
+            "the column would lose"
+        )
     if not more:
         return parsed
     text = parsed.isoformat(timespec="microseconds").replace("T", " ")
@@ -347,7 +350,8 @@ def _bytes(value: Any, kind: Kind) -> bytes:
         return bytes(memoryview(value))
     if re.search(r"\\x[0-9a-fA-F]{2}", value):
         raise Inexact(
-            f"{value!r:.200} looks like escaped binary data, which a transform has to decode"
+            f"{value!r:.200} looks like escaped binary data: to load it into a binary column, "
+            "decode it in a transform"
         )
     return value.encode()
 

@@ -75,7 +75,7 @@ def relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> st
     try:
         return _relation_of(store, file, folder, wanted)
     except Malformed as error:
-        raise LoadRefused(f"The CSV file {file.path}, {error}.") from error
+        raise LoadRefused(f"The CSV file {file.path} cannot be loaded: {error}.") from error
     except (OSError, EOFError, zlib.error) as error:
         reason = getattr(error, "strerror", None) or error
         raise LoadRefused(f"The CSV file {file.path} cannot be read: {reason}.") from error

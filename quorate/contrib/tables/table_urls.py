@@ -107,7 +107,10 @@ def open_duckdb(path: str, *, creates: bool = False, writes: bool = False) -> St
             if "lock" not in str(error):
                 raise QuorateError(str(error)) from error
             if time.monotonic() > give_up_at:
-                raise QuorateError(f"Another process still has {path} open: {error}") from error
+                raise QuorateError(
+                    f"Another process still has the DuckDB file {path} open, so the load stopped "
+                    f"waiting for it: {error}"
+                ) from error
             time.sleep(PAUSE_SECONDS)
 
 

@@ -90,8 +90,9 @@ class CursorChecks:
     def _refuse_future_without_key(self, value: Any) -> None:
         if not self._order.key:
             raise LoadRefused(
-                f"The {self._name} {value} is in the future, and a cursor there would hide all new "
-                "rows until then. Correct that row, or pass `key` so that rows can be read again."
+                f"A source row has {self._name} = {value}, which is in the future. As the load's "
+                "cursor, it would hide all new rows until then. Correct that row, or pass `key` "
+                "so that rows can be read again."
             )
 
     def _check_declaration(self) -> None:

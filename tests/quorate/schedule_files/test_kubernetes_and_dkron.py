@@ -281,7 +281,7 @@ def test_only_several_or_special_namespaces_need_a_label() -> None:
         (cronjob(POD, {"suspend": "false"}), "without quotes"),
         (cronjob(POD, {"schedule": "0 3 * * * *"}), "requires five"),
         ({**cronjob(POD), "kind": "CronWorkflow"}, "only CronJobs"),
-        ({**cronjob(POD), "kind": "cronjob"}, "the kind is 'cronjob'"),
+        ({**cronjob(POD), "kind": "cronjob"}, "the Kubernetes resource is a 'cronjob'"),
     ],
 )
 def test_a_cronjob_without_an_equivalent_is_refused_with_its_line(value: Any, why: str) -> None:
@@ -367,8 +367,9 @@ def test_dkron_jobs_that_cannot_be_imported_are_named_with_their_lines() -> None
         job("a", parent_job="b"), job("b", parent_job="a"), job("c", "@daily", concurrency="x"),
         job("d", "@daily"), job("e", parent_job="d", executor="kafka"),
     )  # fmt: skip
-    assert [(each.line, each.why[:11]) for each in entries] == [
-        (2, "the job is "), (3, "the job is "), (4, "the Dkron f"), (5, "the child j"),
+    assert [(each.line, each.why[:15]) for each in entries] == [
+        (2, "the Dkron job i"), (3, "the Dkron job i"),
+        (4, "the Dkron field"), (5, "the Dkron child"),
     ]  # fmt: skip
     assert "field concurrency 'x' is invalid" in entries[2].why
 

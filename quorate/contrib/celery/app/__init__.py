@@ -128,8 +128,8 @@ class Celery:
             self.config_from_object(module)
         elif not silent:
             raise ImproperlyConfigured(
-                f"the environment variable {variable_name} is not set. Set it to the name of "
-                "the settings module"
+                f"the environment variable {variable_name} is not set. Set it to the name of the "
+                "module with your Celery settings"
             )
 
     def _configured(self) -> None:

@@ -87,7 +87,10 @@ class EngineApi:
                     f"{reply.message[:500]}"
                 )
             if not isinstance(info, dict):
-                raise EngineAway(f"The server at {self.address} is not a container engine.")
+                raise EngineAway(
+                    f"The server at {self.address} does not answer like Docker or Podman. Check "
+                    "DOCKER_HOST."
+                )
             self._where = f"{info.get('Name', '')}:{info.get('DockerRootDir', '')}"
             _known[self.address] = self._where
         return self._where
@@ -201,7 +204,11 @@ async def require_engine() -> None:
     except EngineAway as error:
         if not isinstance(error.__cause__, TimeoutError):
             raise QuorateError(f"Container jobs need Docker or Podman. {error}") from None
-        logger.warning("Container jobs may be delayed. %s", error)
+        logger.warning(
+            "Docker or Podman did not answer in time. The worker starts anyway, but container "
+            "jobs may be delayed. %s",
+            error,
+        )
     finally:
         await api.close()
 

@@ -138,7 +138,12 @@ class ContainerEngine:
             headers = await asyncio.to_thread(login_headers, name)
         except LoginError as failure:
             note = f" (The pull was anonymous. {failure})"
-            logger.warning("Pulling %s without credentials. %s", name, failure)
+            logger.warning(
+                "Pulling the container image %s anonymously, because the registry login is "
+                "unavailable. %s",
+                name,
+                failure,
+            )
         async with self._api.open(
             "POST", "/images/create", headers=headers, query={"fromImage": name, "tag": tag}
         ) as answer:
@@ -204,7 +209,9 @@ class ContainerEngine:
         if reply.status == 404:
             return None
         if not reply.is_ok or not isinstance(reply.body, dict):
-            raise EngineAway(f"The engine could not inspect the container {name}: {_brief(reply)}")
+            raise EngineAway(
+                f"Docker or Podman could not inspect the container {name}: {_brief(reply)}"
+            )
         state: dict[str, Any] = reply.body["State"]
         return state
 
@@ -228,7 +235,7 @@ async def remove(api: EngineApi, name: str) -> None:
     query = {"force": 1, "v": 1}
     reply = await api.call("DELETE", f"/containers/{name}", query=query, seconds=REMOVE_SECONDS)
     if not reply.is_ok and reply.status not in (404, 409):
-        raise EngineAway(f"The engine could not remove the container {name}: {_brief(reply)}")
+        raise EngineAway(f"Docker or Podman could not remove the container {name}: {_brief(reply)}")
 
 
 async def names_of_all(api: EngineApi) -> list[str]:
@@ -236,7 +243,7 @@ async def names_of_all(api: EngineApi) -> list[str]:
     query: dict[str, str | int] = {"all": 1, "filters": json.dumps({"label": ["quorate.job"]})}
     reply = await api.call("GET", "/containers/json", query=query)
     if not reply.is_ok:
-        raise EngineAway(f"The engine could not list its containers: {_brief(reply)}")
+        raise EngineAway(f"Docker or Podman could not list its containers: {_brief(reply)}")
     return [name.removeprefix("/") for each in reply.body for name in each["Names"]]
 
 
@@ -292,7 +299,9 @@ def login_headers(image: str) -> dict[str, str]:
         return {}
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         kind = type(error).__name__  # The message could quote a password.
-        raise LoginError(f"The login for {registry} in {path} cannot be read ({kind}).") from None
+        raise LoginError(
+            f"The login for the image registry {registry} in {path} cannot be read ({kind})."
+        ) from None
     if not login:
         return {}
     text = json.dumps({**login, "serveraddress": registry})
@@ -324,12 +333,14 @@ def _from_helper(helper: str, registry: str) -> dict[str, str]:
             capture_output=True, text=True, check=False, timeout=CREDENTIAL_HELPER_SECONDS,
         )  # fmt: skip
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise LoginError(f"The credential helper {program} could not be run: {error}") from None
+        raise LoginError(
+            f"The Docker credential helper {program} could not be run: {error}"
+        ) from None
     if ended.returncode:
         message = (ended.stdout + ended.stderr).strip()
         if "credentials not found" in message:
             return {}
-        raise LoginError(f"The credential helper {program} failed: {message[-300:]}")
+        raise LoginError(f"The Docker credential helper {program} failed: {message[-300:]}")
     found = json.loads(ended.stdout)
     if found["Username"] == "<token>":
         return {"identitytoken": found["Secret"]}

@@ -97,7 +97,7 @@ class _Plugin(RenewingToken):
         self._env["KUBERNETES_EXEC_INFO"] = json.dumps(info)
 
     def _fetch(self) -> tuple[str, float]:
-        plugin = f"The credential plug-in {self._command[0]}"
+        plugin = self._command[0]
         try:
             ended = subprocess.run(
                 self._command, env={**os.environ, **self._env}, stdin=subprocess.DEVNULL,
@@ -105,16 +105,20 @@ class _Plugin(RenewingToken):
             )  # fmt: skip
         except subprocess.TimeoutExpired:
             raise OSError(
-                f"The credential plug-in {plugin} did not finish within {PLUGIN_SECONDS:g} s."
+                f"The kubeconfig's credential plug-in {plugin} did not finish within "
+                f"{PLUGIN_SECONDS:g} s."
             ) from None
         if ended.returncode:
-            raise OSError(f"The credential plug-in {plugin} failed: {ended.stderr.strip()[-300:]}")
+            raise OSError(
+                f"The kubeconfig's credential plug-in {plugin} failed: "
+                f"{ended.stderr.strip()[-300:]}"
+            )
         try:
             return self._take(json.loads(ended.stdout)["status"])
         except (ValueError, KeyError, TypeError, AttributeError):
             raise OSError(
-                f"The credential plug-in {plugin} did not print an ExecCredential with a token or "
-                "a client certificate."
+                f"The kubeconfig's credential plug-in {plugin} did not print an ExecCredential "
+                "with a token or a client certificate."
             ) from None
 
     def _take(self, status: Mapping[str, Any]) -> tuple[str, float]:
@@ -203,12 +207,14 @@ def _of_config(config: Mapping[str, Any]) -> Access:
     refused = IMPERSONATION if has_login else IMPERSONATION + OTHER_LOGINS
     if unsupported := [name for name in refused if user.get(name)]:
         raise ValueError(
-            f"the context's user has `{unsupported[0]}`, which Quorate does not support. Use a "
-            "token, a client certificate or an exec plug-in."
+            f"the user of the current Kubernetes context has `{unsupported[0]}`, which Quorate "
+            "does not support. Use a token, a client certificate or an exec plug-in."
         )
     proxy = cluster.get("proxy-url") or None
     if proxy and not proxy.startswith(("http://", "https://")):
-        raise ValueError("`proxy-url` has to be an http:// or https:// proxy.")
+        raise ValueError(
+            "the Kubernetes cluster's `proxy-url` has to be an http:// or https:// proxy."
+        )
     url = cluster["server"].rstrip("/")
     url = url if "://" in url else f"https://{url}"
     tls = None
@@ -223,7 +229,7 @@ def _of_config(config: Mapping[str, Any]) -> Access:
 
 def _named(config: Mapping[str, Any], section: str, name: str) -> Mapping[str, Any]:
     if name not in config[section]:
-        raise ValueError(f"the file has no {SECTIONS[section]} named {name!r}.")
+        raise ValueError(f"the kubeconfig has no {SECTIONS[section]} named {name!r}.")
     entry: Mapping[str, Any] = config[section][name]
     return entry
 

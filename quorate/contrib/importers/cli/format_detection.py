@@ -96,7 +96,9 @@ def _has_users(args: Namespace, place: str, text: str) -> bool:
     try:
         return crontab.has_user_column(text, frozenset(_users_here()))
     except ValueError as error:
-        raise UsageError(f"the format of the crontab is unclear in {place}, {error}") from error
+        raise UsageError(
+            f"cannot tell whether the crontab has a user column: {place}, {error}"
+        ) from error
 
 
 def _users_here() -> Iterator[str]:
@@ -126,8 +128,9 @@ def machine_zone() -> tuple[str, str]:
     if len(names) != 1:
         settings = " but ".join(f"{place} says {zone}" for place, zone in found.items())
         raise UsageError(
-            f"the time zone is unclear ({settings or '/etc/localtime has no name'}): pass it, for "
-            "example --timezone Europe/Berlin"
+            "this machine's time zone, which the import uses for a crontab, is unclear "
+            f"({settings or '/etc/localtime has no name'}): pass it, for example --timezone "
+            "Europe/Berlin"
         )
     return names.pop(), " and ".join(found)
 
@@ -221,5 +224,7 @@ def of_program(spec: str) -> Read:
         try:
             return Read(celery_beat.from_app(found), "beat_schedule of Celery")
         except ImportError as error:
-            raise UsageError(f"{spec}: a task module cannot be imported: {error}") from error
+            raise UsageError(
+                f"a task module of the Celery application {spec} cannot be imported: {error}"
+            ) from error
     raise UsageError(f"{spec} is neither an APScheduler scheduler nor a Celery application")

@@ -203,9 +203,10 @@ def _require_once(
         return
     schedule_id, other = twice[0]
     raise UsageError(
-        f"{len(twice)} of these entries already run, such as {schedule_id}, imported from {other}. "
-        f"If this is the same file, pass --source {shlex.quote(other)}. If the entries are for "
-        "another machine, route them there with --queue"
+        f"{len(twice)} of these entries already run as schedules, such as {schedule_id}, imported "
+        f"from {other}, so this import would run them twice. If this is the same file, pass "
+        f"--source {shlex.quote(other)}. If the entries are for another machine, route them there "
+        "with --queue"
     )
 
 

@@ -24,7 +24,10 @@ def add(
         "files",
         nargs="+",
         metavar="FILE",
-        help="a file, a directory, - for stdin, a database URL, or module:name",
+        help=(
+            "where to read the schedules: a file, a directory, - for stdin, a database URL, or "
+            "module:name"
+        ),
     )
     scope = "import"
     option(
@@ -42,7 +45,10 @@ def add(
     )
     option(
         parser, "--source", scope=scope,
-        help="name by which the next import recognizes this source (default: host and path)",
+        help=(
+            "a name for the imported file, so that importing it again updates the same schedules "
+            "(default: host and path)"
+        ),
     )  # fmt: skip
     option(parser, "--prune", scope=scope, action="store_true",
            help="delete schedules whose entry is gone, instead of pausing them")  # fmt: skip

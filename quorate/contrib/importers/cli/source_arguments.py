@@ -109,7 +109,7 @@ def _text(args: Namespace, place: str, raw: bytes) -> Read:
         text = decode_text(raw, args.encoding or "")
     except ValueError as error:
         raise UsageError(
-            f"cannot read the schedules in {place}: {error}, or pass --encoding windows-1252"
+            f"cannot decode the schedules in {place}: {error}, or pass --encoding windows-1252"
         ) from error
     if not text.strip():
         raise UsageError(f"{place} is empty, so nothing was changed: is it the right file?")

@@ -22,13 +22,19 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
             "--backend",
-            help="the entry of TASKS whose cluster to use (default: `default`, or the only entry)",
+            help=(
+                "the backend in Django's TASKS setting whose cluster the worker connects to "
+                "(default: `default`, or the only one)"
+            ),
         )
         parser.add_argument(
             "--reload",
             action=argparse.BooleanOptionalAction,
             default=settings.DEBUG,
-            help="restart when a Python file changes (default: on if DEBUG is)",
+            help=(
+                "restart the worker when a Python file changes (default: on if Django's DEBUG is "
+                "on)"
+            ),
         )
         add_worker_options(parser)
 
