@@ -25,10 +25,10 @@ from cluster.insight.forecast.child_job_order_inference import (
 from cluster.insight.forecast.dependency_graph import PARTS_MAX, Parts, TrackedRun
 from cluster.insight.forecast.exclusions import LeftOut, leaves_out
 from cluster.insight.forecast.job_classification import JobKinds
+from cluster.insight.forecast.model import Part
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.policy.forecast import Part
 
 RUNS_MAX = 50  # future runs per schedule whose stages are modelled
 

@@ -13,13 +13,13 @@ import msgspec
 from msgspec import Struct
 
 from cluster.insight.forecast.job_classification import JobKinds
+from cluster.insight.forecast.model import ENDLESS, Part
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Step, Workflow
-from cluster.policy.forecast import ENDLESS, Part
 from cluster.policy.timing import TimingError, next_occurrence
 
 PARTS_MAX = 20_000

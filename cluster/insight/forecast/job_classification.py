@@ -16,6 +16,7 @@ from cluster.insight.forecast.historical_job_statistics import (
     TaskStatistics,
 )
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart, KeyGroups, lock
+from cluster.insight.forecast.model import ENDLESS, Kind, Limit, Share
 from cluster.insight.forecast.worker_pools import Workforce
 from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
 from cluster.machine.jobs.keys.limit_key_table import Asks
@@ -23,7 +24,6 @@ from cluster.machine.limits.table import MS_NS, Subject
 from cluster.machine.shared_value_types import PRIORITY_DEFAULT
 from cluster.machine.state import State
 from cluster.policy.dispatch import Facts, shut
-from cluster.policy.forecast import ENDLESS, Kind, Limit, Share
 
 ASSUMED_MS = 10_000.0  # run time assumed for a task that has never finished
 

@@ -12,12 +12,12 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from cluster.insight.forecast.model import ENDLESS
 from cluster.machine.jobs.assignment_limit_checks import key_demands
 from cluster.machine.jobs.keys.limit_key_table import Asks
 from cluster.machine.limits.table import MS_NS, Limit, Subject
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants
-from cluster.policy.forecast import ENDLESS
 
 KEYS_MAX = 50  # key values and locks that are modelled individually
 COSTS_APART = 5  # costs of at least this much are replaced by their mean

@@ -15,9 +15,9 @@ from msgspec import Struct
 
 from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, STRANGERS
 from cluster.insight.forecast.dependency_graph import TrackedRun
+from cluster.insight.forecast.model import Answer, Outlook, QueueProjection, run
 from cluster.insight.forecast.simulation_input import ForecastInput
 from cluster.insight.forecast.uncertainty_warnings import Uncertainties
-from cluster.policy.forecast import Answer, Outlook, QueueProjection, run
 
 SEARCH_S = 2.0  # CPU time limit of the search for more slots
 SEARCH_TIMEOUT_S = 10.0  # wall time limit on a busy machine; the whole request times out at 20 s

@@ -21,13 +21,13 @@ from cluster.insight.forecast.exclusions import leaves_out
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart
+from cluster.insight.forecast.model import Lot, Outlook, Running
 from cluster.insight.forecast.worker_pools import Workforce
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import Span, all_spans
 from cluster.machine.state import State
 from cluster.machine.tables import Job, SpecRow
-from cluster.policy.forecast import Lot, Outlook, Running
 
 DRAWS_MAX = 16  # samples per group of jobs that arrive together
 GOLDEN = (5**0.5 - 1) / 2  # its multiples form a low-discrepancy sequence

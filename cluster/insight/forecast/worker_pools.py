@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from cluster.history.worker_counts import Queues
+from cluster.insight.forecast.model import Pool
 from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
 from cluster.insight.scaling.pools_across_releases import LabelledPools
 from cluster.insight.scaling.recommendation_service import names_of
@@ -16,7 +17,6 @@ from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants, has, suits
 from cluster.machine.workers.remembered_pools import PastPools, PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
-from cluster.policy.forecast import Pool
 
 NAMED_MAX = 10
 

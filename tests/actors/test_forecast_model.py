@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.policy.forecast import (
+from cluster.insight.forecast.model import (
     ENDLESS,
     Answer,
     Kind,
@@ -23,7 +23,7 @@ from cluster.policy.forecast import (
     Share,
     run,
 )
-from cluster.policy.forecast.completion_time import Begun, last_end
+from cluster.insight.forecast.model.completion_time import Begun, last_end
 
 MINUTE_MS, HOUR_MS = 60_000.0, 3_600_000.0
 
