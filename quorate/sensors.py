@@ -175,7 +175,7 @@ def sql(database: str, query: str, parameters: Sequence[Any] = ()) -> Sensor[tup
                 row = cursor.fetchone()
         except Exception as error:  # Each driver has its own exception classes.
             if "database is locked" in str(error):
-                raise NotReady("the database is locked") from None
+                raise NotReady("another connection has locked the database") from None
             raise
         return tuple(row) if row and row[0] and row[0] != "0" else None
 

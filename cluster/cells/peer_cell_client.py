@@ -45,7 +45,8 @@ class _Problem(msgspec.Struct):
 def unreachable(cell: str, reason: object) -> ProblemError:
     return ProblemError(
         "no_quorum",
-        f"No node of the cell {cell} can be reached ({reason}). Nothing was applied. Try again.",
+        f"No node of the cell {cell} gave a usable response ({reason}). "
+        "Nothing was applied. Try again.",
     )
 
 
@@ -118,7 +119,10 @@ class Peers:
                     allow_redirects=False,
                 ) as answer:  # fmt: skip
                     if (answer.content_length or 0) > ANSWER_BYTES_MAX:
-                        raise ValueError("the other cell's response is too large")
+                        raise ValueError(
+                            "the response to an internal request between cells is over the limit "
+                            f"of {ANSWER_BYTES_MAX >> 20} MiB"
+                        )
                     reply = Reply(answer.status, await answer.read())
             except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
                 self.failed(url)

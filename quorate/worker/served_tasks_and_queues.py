@@ -59,8 +59,12 @@ def application_of(value: object) -> Scheduler | None:
 def left_out(without: Sequence[str], containers: ContainerRules, engines: Engines) -> Sequence[str]:
     """Returns the built-in tasks that a worker does not run. Raises ValueError for an unknown
     name."""
-    if unknown := set(without) - {*BUILT_IN, *(task.name for task in added_tasks())}:
-        raise ValueError(f"no built-in task is named {', '.join(sorted(unknown))}")
+    known = {*BUILT_IN, *(task.name for task in added_tasks())}
+    if unknown := set(without) - known:
+        raise ValueError(
+            f"no built-in task is named {', '.join(sorted(unknown))}; the valid names are "
+            f"{', '.join(sorted(known))}"
+        )
     there = reached(containers, engines)
     return [*without, *(name for name, is_there in there.items() if not is_there)]
 
@@ -71,7 +75,10 @@ def require_valid_built_in_queues(
     """Validates `built_in_queues`. Raises ValueError."""
     for name, queues in bound.items():
         if name not in BUILT_IN:
-            raise ValueError(f"no built-in task is named {name}")
+            raise ValueError(
+                f"no built-in task is named {name}; the valid names are "
+                f"{', '.join(sorted(BUILT_IN))}"
+            )
         if name in WANTED and name in without:
             raise ValueError(WANTED[name])
         if name in without:

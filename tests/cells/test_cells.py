@@ -270,7 +270,7 @@ async def test_a_cluster_that_cannot_be_a_cell_is_refused_and_nothing_changes(
             (cells.url("used"), "has had jobs"),
             (cells.url("stranger"), "cluster_secret differs"),
             (cells.url("home"), "already the cell home"),
-            (f"https://127.0.0.1:{free_port()}", "can be reached"),
+            (f"https://127.0.0.1:{free_port()}", "gave a usable response"),
             (f"http://127.0.0.1:{free_port()}", "must use https"),
         ):
             answer = await cells.call("home", "PUT", "/v1/cells/c2", {"nodes": [url]})

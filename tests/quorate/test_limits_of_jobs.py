@@ -160,9 +160,12 @@ async def test_built_in_tasks_can_be_switched_off(
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({"without": ["shell"]}, "no built-in task is named shell"),
+        ({"without": ["shell"]}, "no built-in task is named shell; the valid names are command, "),
         ({"limits": JobLimits(open_files=-3)}, "must be 0 (none) or more"),
-        ({"built_in_queues": {"shell": ["ops"]}}, "no built-in task is named shell"),
+        (
+            {"built_in_queues": {"shell": ["ops"]}},
+            "no built-in task is named shell; the valid names are command, ",
+        ),
         ({"built_in_queues": {"http": "ops"}}, "a list of at least one queue name"),
         ({"built_in_queues": {"http": ["ops"]}, "without": ["http"]}, "is switched off"),
         ({"process_jobs_max": -1}, "must be 0 (never) or more"),

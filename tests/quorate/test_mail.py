@@ -141,4 +141,5 @@ async def test_the_server_is_asked_only_where_it_may_be() -> None:
     async with mail_server() as (server, port):
         error = await refusal(delivery(port, rules="10.0.0.0/8"))
     assert "not resolve to an allowed address" in str(error)
+    assert "alerts_to allows only: 10.0.0.0/8" in str(error)
     assert server.said == []

@@ -44,7 +44,11 @@ PARTS = frozenset(file.name for file in STATIC.iterdir() if file.suffix in (".js
 )
 async def get_page(call: Call[None, Query]) -> web.Response:
     if "text/html" not in call.request.headers.get("Accept", ""):
-        raise ProblemError("not_found", "no resource has this path; see /docs")
+        raise ProblemError(
+            "not_found",
+            "this path serves the dashboard, but the request does not accept HTML: open it in a "
+            "browser or send `Accept: text/html`; for the API, see /docs",
+        )
     return file_response(call.request, PAGE, SECURITY)
 
 

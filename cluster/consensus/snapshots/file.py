@@ -204,9 +204,9 @@ def _check_header(data: bytes, cluster: bytes, index: int, term: int) -> None:
 
 def _check_trailer(data: bytes, total_crc: int, count: int, size: int) -> None:
     if len(data) != TRAILER.size:
-        raise SnapshotFileError("the trailer has a wrong size in the snapshot file")
+        raise SnapshotFileError("the snapshot is damaged: the file's trailer has the wrong size")
     _, crc, chunks, content, own = TRAILER.unpack(data)
     if own != crc32(data[:-4]) or (crc, chunks, content) != (total_crc, count, size):
         raise SnapshotFileError(
-            "the trailer does not fit the content of the snapshot file (wrong checksum or size)"
+            "the snapshot is damaged: the file does not match the checksum or size in its trailer"
         )

@@ -112,7 +112,7 @@ def _post(
 ) -> int:
     """Sends the replay or purge request, prints the count, and reports the ids that failed."""
     if bool(args.ids) + args.all + (args.group is not None) != 1:
-        raise UsageError("select the dead jobs with exactly one of: ids, --group or --all")
+        raise UsageError("select the dead letters with exactly one of: ids, --group or --all")
     body: dict[str, Any] = {"all": True} if args.all else {"ids": args.ids}
     if args.group is not None:
         body = {"filter": {"group": args.group}}

@@ -171,8 +171,8 @@ def _addresses(host: str, port: int, rules: AddressRules) -> list[str]:
     allowed = [address for address in dict.fromkeys(found) if rules.allow(address)]
     if not allowed:
         raise MailNotSent(
-            f"the mail server {host} does not resolve to an allowed address; the allowed "
-            f"addresses are: {rules}"
+            f"the mail server {host} does not resolve to an allowed address; the node setting "
+            f"alerts_to allows only: {rules}"
         )
     return allowed
 
