@@ -229,6 +229,7 @@ MOVED: dict[str, str] = {
     "quorate.resources": "quorate.clients.resources",
     "quorate.schedule_files": "quorate.contrib.importers",
     "quorate.schedule_options": "quorate.clients.schedule_options",
+    "quorate.sensors": "quorate.contrib.sensors",
     "quorate.store_names": "quorate.clients.large_value_file_names",
     "quorate.sync": "quorate.clients.sync",
     "quorate.tables": "quorate.contrib.tables",

@@ -3,8 +3,9 @@
 The core never imports an extension. It knows extensions only by *targets*, strings of the form
 `"package.module:attribute"`, and imports a target when it is first needed.
 
-A third-party extension is a module that calls `add_command` or `add_task` when it is imported. The
-`quorate` command and every worker import the modules that `QUORATE_EXTENSIONS` lists:
+A third-party extension is a module that calls `add_command`, `add_task` or `add_executor` when it
+is imported. The `quorate` command and every worker import the modules that `QUORATE_EXTENSIONS`
+lists:
 
     # acme/plugin.py, with QUORATE_EXTENSIONS=acme.plugin
     from quorate import extend
@@ -28,7 +29,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 __all__ = [  # noqa: RUF022 (grouped by purpose)
     # Register commands and tasks.
-    "add_command", "add_task", "ExtensionError",
+    "add_command", "add_task", "add_executor", "ExtensionError",
+    # Write an executor.
+    "Executor", "Tools", "GetContext", "read_payload",
     # Write a command.
     "command", "Subcommands", "option", "seconds", "with_client", "load_module", "UsageError",
     "print_done", "print_rows", "wants_json", "complain",
@@ -36,13 +39,17 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
     "Watcher", "watch", "Outcome",
     # Log, and mask secrets.
     "configure_logging", "LOG_FORMAT", "is_default_log_handler", "log_event", "mask_secrets",
-    "mask_urls",
+    "mask_urls", "strip_credentials",
     # Build requests.
     "Transport", "encode_payload", "check_task", "check_schedule_request", "checked_requests",
-    "compute_keys",
+    "compute_keys", "Duration",
     # Run the tasks of another framework or engine.
     "FrameworkScheduler", "WorkerDefaults", "WorkerFlags", "Hooks", "add_worker_options",
     "run_worker", "ThreadCall", "short_traceback", "StepRecords",
+    # Use threads, processes, files and Django.
+    "ThreadPool", "run_in_thread", "ChildProcess", "stop_children", "stop_processes",
+    "on_stop_signal", "SourceWatcher", "sync_folder", "signature_of", "must_be_awaited",
+    "set_up_django", "is_django_in_use", "refresh_django_connections",
 ]  # fmt: skip
 
 # The helpers of each module. With `new=old`, a helper has another name here than in its module.
@@ -62,6 +69,7 @@ HELPERS = {
     "quorate.cli.options": "Subcommands UsageError command option seconds with_client",
     "quorate.cli.output": "complain print_done print_rows wants_json",
     "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
+    "quorate.clients.durations": "Duration",
     "quorate.clients.payloads": "encode_payload=encode",
     "quorate.clients.texts.log_formats": (
         "LOG_FORMAT=TEXT configure_logging=configure is_default_log_handler=is_default_handler"
@@ -69,6 +77,21 @@ HELPERS = {
     "quorate.clients.texts.log_masking": "mask_secrets=hide_in",
     "quorate.clients.texts.secret_masking": "mask_urls=masked",
     "quorate.clients.transport": "Transport",
+    "quorate.application.tasks": "must_be_awaited",
+    "quorate.clients.upload_file_to_url": "strip_credentials=without_credentials",
+    "quorate.executors": "Executor GetContext Tools read_payload",
+    "quorate.utils.atomic_files": "sync_folder",
+    "quorate.utils.child_processes": (
+        "ChildProcess=Child stop_children=stop_all stop_processes=end_all"
+    ),
+    "quorate.utils.django_connections": (
+        "is_django_in_use=are_used refresh_django_connections=refresh"
+    ),
+    "quorate.utils.django_setup": "set_up_django=set_up",
+    "quorate.utils.lazy_annotations": "signature_of=header_of",
+    "quorate.utils.minimal_thread_pool": "ThreadPool=JobThreads run_in_thread=run_apart",
+    "quorate.utils.source_change_detection": "SourceWatcher=Sources",
+    "quorate.utils.stop_signals": "on_stop_signal=listen",
 }
 
 if TYPE_CHECKING:
@@ -82,11 +105,13 @@ if TYPE_CHECKING:
     from .application.option_validation import check_definition as check_schedule_request
     from .application.option_validation import check_task, checked_requests
     from .application.static_task_types import TaskOptions as TaskOptions  # noqa: PLC0414
+    from .application.tasks import must_be_awaited
     from .application.telemetry_observers import Outcome, Watcher, watch
     from .application.worker_defaults import WorkerDefaults, WorkerFlags
     from .cli.options import Subcommands, UsageError, command, option, seconds, with_client
     from .cli.output import complain, print_done, print_rows, wants_json
     from .cli.processes.worker import add_worker_options, load_module, run_worker
+    from .clients.durations import Duration
     from .clients.payloads import encode as encode_payload
     from .clients.texts.log_formats import TEXT as LOG_FORMAT
     from .clients.texts.log_formats import configure as configure_logging
@@ -94,6 +119,20 @@ if TYPE_CHECKING:
     from .clients.texts.log_masking import hide_in as mask_secrets
     from .clients.texts.secret_masking import masked as mask_urls
     from .clients.transport import Transport
+    from .clients.upload_file_to_url import without_credentials as strip_credentials
+    from .executors import Executor, GetContext, Tools, read_payload
+    from .utils.atomic_files import sync_folder
+    from .utils.child_processes import Child as ChildProcess
+    from .utils.child_processes import end_all as stop_processes
+    from .utils.child_processes import stop_all as stop_children
+    from .utils.django_connections import are_used as is_django_in_use
+    from .utils.django_connections import refresh as refresh_django_connections
+    from .utils.django_setup import set_up as set_up_django
+    from .utils.lazy_annotations import header_of as signature_of
+    from .utils.minimal_thread_pool import JobThreads as ThreadPool
+    from .utils.minimal_thread_pool import run_apart as run_in_thread
+    from .utils.source_change_detection import Sources as SourceWatcher
+    from .utils.stop_signals import listen as on_stop_signal
 else:
 
     def __getattr__(name: str) -> Any:
@@ -133,6 +172,7 @@ BUNDLED_COMMANDS = {
     ),
 }
 # The options of the core that a bundled extension implements, such as `outbox=` and `kind="ray"`.
+# The table is fixed, because each entry belongs to an option that the core declares and validates.
 HOOKS = {
     "outbox.submit": "quorate.contrib.outbox:submit",
     "outbox.submit_sync": "quorate.contrib.outbox:submit_sync",
@@ -156,6 +196,7 @@ HOOKS = {
 
 _commands: dict[str, CommandEntry] = {}
 _tasks: list[str] = []
+_executors: dict[str, str] = {}
 
 
 def add_command(name: str, help: str, target: str) -> None:
@@ -178,6 +219,17 @@ def add_task(target: str) -> None:
         _tasks.append(target)
 
 
+def add_executor(name: str, target: str) -> None:
+    """Adds the built-in task `name` to every worker that starts in this process from now on, unless
+    Quorate has a built-in task of that name.
+
+    `target` names a subclass of `Executor`. Each worker creates one instance, and passes its
+    `Tools` to the constructor. A task of the same name in the worker's own application replaces
+    the executor."""
+    if _executors.setdefault(name, _checked(target)) != target:
+        raise ExtensionError(f"Two extensions add the executor {name!r}. Rename one of them.")
+
+
 def added_commands() -> dict[str, CommandEntry]:
     """Returns the commands of third-party extensions, by name."""
     _import_extensions()
@@ -188,6 +240,12 @@ def added_tasks() -> list[Any]:
     """Returns the tasks of third-party extensions."""
     _import_extensions()
     return [load_added(target) for target in _tasks]
+
+
+def added_executors() -> dict[str, str]:
+    """Returns the targets of the executors of third-party extensions, by task name."""
+    _import_extensions()
+    return dict(_executors)
 
 
 def hook(name: str) -> Any:

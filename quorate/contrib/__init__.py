@@ -8,6 +8,7 @@
     integrations  Sentry, OpenTelemetry, Prometheus and structlog
     mcp           `quorate mcp`: a Model Context Protocol server
     outbox        jobs that commit in a transaction of the user's database
+    sensors       tasks that wait for a file, a query, a URL or another schedule's run
     tables        incremental loads between databases and files
 
 Programs import them by their documented names, such as `quorate.celery` (see `quorate.aliases`).
@@ -16,6 +17,6 @@ Invariants, which `.importlinter` and `tests/quorate/test_extend.py` check:
 
 * The core never imports an extension. It finds extensions in the tables of `quorate.extend`.
 * An extension imports only the public API, `quorate.extend`, the types of the HTTP API in
-  `quorate.wire`, and the general helpers in `quorate.utils`.
+  `quorate.wire`, and other bundled extensions.
 * An extension neither uses nor overrides a private attribute of an object of the core.
 """

@@ -79,6 +79,9 @@ def executors_for(
     out.
     """
     table = {name: make(tools) for name, make in BUILT_IN.items() if name not in without}
+    for name, target in extend.added_executors().items():
+        if name not in BUILT_IN and name not in without:
+            table[name] = _added_executor(target, tools)
     added = [task for task in added_tasks() if task.name not in without]
     for task in (*added, *tasks):
         if not tools.reaches(task.kind):
@@ -90,6 +93,16 @@ def executors_for(
             continue
         table[task.name] = executor_of(task, tools, plain)
     return table
+
+
+def _added_executor(target: str, tools: Tools) -> Executor:
+    kind = extend.load_added(target)
+    if not (isinstance(kind, type) and issubclass(kind, Executor)):
+        raise extend.ExtensionError(
+            f"An extension adds {target} as an executor, but it is not a subclass of Executor."
+        )
+    make: Callable[..., Executor] = kind
+    return make(tools)
 
 
 def added_tasks() -> list[Task[Any]]:

@@ -59,7 +59,7 @@ def application_of(value: object) -> Scheduler | None:
 def left_out(without: Sequence[str], containers: ContainerRules, engines: Engines) -> Sequence[str]:
     """Returns the built-in tasks that a worker does not run. Raises ValueError for an unknown
     name."""
-    known = {*BUILT_IN, *(task.name for task in added_tasks())}
+    known = {*BUILT_IN, *extend.added_executors(), *(task.name for task in added_tasks())}
     if unknown := set(without) - known:
         raise ValueError(
             f"no built-in task is named {', '.join(sorted(unknown))}; the valid names are "

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from quorate import Client, Context, Scheduler, extend
+from quorate import Client, Context, JobFailed, Scheduler, extend
 from quorate.aliases import current_name
 from quorate.cli import main
 from quorate.clients.submission_telemetry_hooks import WATCHERS
@@ -62,10 +62,11 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("QUORATE_EXTENSIONS", "acme_plugin")
     monkeypatch.setattr(extend, "_commands", {})
     monkeypatch.setattr(extend, "_tasks", [])
+    monkeypatch.setattr(extend, "_executors", {})
     watchers = [*WATCHERS]
     yield
     WATCHERS[:] = watchers
-    for name in ("acme_plugin", "acme_extension"):
+    for name in ("acme_plugin", "acme_extension", "acme_engine"):
         sys.modules.pop(name, None)
 
 
@@ -87,6 +88,34 @@ async def test_the_example_of_the_manual_runs(
             assert await handle.result(timeout=30) == "pong"
     assert capsys.readouterr().out == "1 jobs are pending\n"
     assert "ping completed after" in caplog.text
+
+
+async def test_the_engine_of_the_manual_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = MANUAL.read_text(encoding="utf-8").split("```python\n")[2].partition("```")[0]
+    (tmp_path / "acme_engine.py").write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("QUORATE_EXTENSIONS", "acme_engine")
+    async with local_node() as url, Client(url) as client, Worker(nodes=url):
+        handle = await client.submit("acme", {"numbers": [1, 2]})
+        assert await handle.result(timeout=30) == 3
+        handle = await client.submit("acme", {"numbers": "many"})
+        with pytest.raises(JobFailed, match="does not fit"):
+            await handle.result(timeout=30)
+
+    Worker(without=["acme"])
+    assert "acme" not in executors_for([], Tools(1), without=["acme"])
+
+
+def test_bad_executors_are_refused() -> None:
+    extend.add_executor("command", "acme_plugin:add_hello")
+    assert type(executors_for([], Tools(1))["command"]).__name__ == "Command"
+    extend.add_executor("acme", "acme_plugin:add_hello")
+    with pytest.raises(extend.ExtensionError, match="Two extensions"):
+        extend.add_executor("acme", "acme_plugin:add_count")
+    with pytest.raises(extend.ExtensionError, match="not a subclass of Executor"):
+        executors_for([], Tools(1))
 
 
 def test_the_manual_lists_exactly_the_interface() -> None:
@@ -290,7 +319,8 @@ def private_uses(trees: list[ast.Module], core: Classes, private: set[str]) -> s
 
 def test_bundled_extensions_use_no_private_attribute_of_the_core() -> None:
     def parse(*folders: Path) -> list[ast.Module]:
-        return [ast.parse(path.read_bytes()) for each in folders for path in each.rglob("*.py")]
+        paths = chain(*([each] if each.is_file() else each.rglob("*.py") for each in folders))
+        return [ast.parse(path.read_bytes()) for path in paths]
 
     layers = ("clients", "application", "executors", "worker")
     core = classes_in(parse(*(PACKAGE / name for name in layers)))

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ... import extend
 from ...clients.resources.schedules import ScheduleSpec
 from ...clients.schedule_options import schedule_fields
 from ...errors import PayloadInvalid, TaskDefinitionError
 from ...extend import check_schedule_request
-from ...utils import django_connections
 from . import signals
 from . import task_ids as ids
 from .canvas import Signature
@@ -173,8 +173,8 @@ class Beat:
                     name,
                 )
                 pause = ERROR_PAUSE_SECONDS
-            if django_connections.are_used():
-                django_connections.refresh()
+            if extend.is_django_in_use():
+                extend.refresh_django_connections()
             check_at[name] = time.monotonic() + max(min(pause, longest), PAUSE_MIN_SECONDS)
         self._stopped.wait()
 

@@ -10,7 +10,7 @@ from functools import wraps
 from types import UnionType
 from typing import TYPE_CHECKING, Any
 
-from ...utils.lazy_annotations import header_of
+from ...extend import signature_of
 from .app.task import INSTEAD, UNUSED, Task, retrying
 from .conf import ACKED, ACKS
 from .exceptions import ImproperlyConfigured, NotRegistered
@@ -185,7 +185,7 @@ __all__ = ["SHARED", "SharedTask", "Task", "TaskRegistry", "make_task", "shared_
 def with_models(function: Callable[..., Any], options: Mapping[str, Any]) -> Callable[..., Any]:
     """Implements `@app.task(pydantic=True)`. Arguments that are annotated with a model are
     validated into that model, and a returned model is converted to a dict."""
-    signature = header_of(function)
+    signature = signature_of(function)
     how = {"strict": options.get("pydantic_strict"), "context": options.get("pydantic_context")}
     dump = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
 

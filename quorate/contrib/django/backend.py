@@ -16,8 +16,7 @@ from django.utils import timezone
 
 from ...clients.response_types import JobView
 from ...errors import NotFound, QuorateError, Unavailable
-from ...extend import compute_keys
-from ...utils.lazy_annotations import header_of
+from ...extend import compute_keys, signature_of
 from .django_tasks_imports import (
     BaseTaskBackend,
     InvalidTaskBackend,
@@ -107,7 +106,7 @@ class TaskBackend(BaseTaskBackend):
         values = [*(options.get("keys") or {}).values(), *(options.get("costs") or {}).values()]
         if any(map(callable, values)):
             given = [None, *call.args] if task.takes_context else call.args
-            bound = header_of(task.func).bind(*given, **call.kwargs)
+            bound = signature_of(task.func).bind(*given, **call.kwargs)
             options = compute_keys(options, bound.arguments, task.module_path)
         options["queue"] = task.queue_name
         if task.priority:  # Otherwise the task's declared priority applies.

@@ -8,8 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from ...utils.child_processes import end_all
-from ...utils.source_change_detection import Sources
+from ...extend import SourceWatcher, stop_processes
 
 POLL_SECONDS = 0.5
 STOP_SECONDS = 15.0  # before a reload
@@ -25,18 +24,18 @@ async def _run(command: list[str], folder: Path) -> int:
     stop, loop = asyncio.Event(), asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         loop.add_signal_handler(number, stop.set)
-    sources = Sources(folder)
+    sources = SourceWatcher(folder)
     while True:
         child = await asyncio.create_subprocess_exec(*command)
         changed = await _changed(sources, stop, child)
-        await end_all([child], END_SECONDS if changed is None else STOP_SECONDS)
+        await stop_processes([child], END_SECONDS if changed is None else STOP_SECONDS)
         if changed is None:
             return 0
         print(f"{changed} has changed: restarting the worker", file=sys.stderr, flush=True)
 
 
 async def _changed(
-    sources: Sources, stop: asyncio.Event, child: asyncio.subprocess.Process
+    sources: SourceWatcher, stop: asyncio.Event, child: asyncio.subprocess.Process
 ) -> str | None:
     """Waits for a source file to change and returns its path, or None after a stop signal."""
     has_ended = False

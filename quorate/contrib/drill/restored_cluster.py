@@ -19,8 +19,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from ...extend import ChildProcess, stop_children
 from ...run_installed_module import command_of
-from ...utils.child_processes import Child, stop_all
 from .step import DrillError
 from .worker_pool import environment
 
@@ -97,7 +97,7 @@ class Region:
             peers = ["--peers", ",".join(rafts)] if nodes > 1 else []
             self._flags.append([*flags, *peers, "--log-level", "warning"])
         self._nodes = [
-            Child(f"node-{i}", command_of("cluster.main", *flags), folder, environment())
+            ChildProcess(f"node-{i}", command_of("cluster.main", *flags), folder, environment())
             for i, flags in enumerate(self._flags, 1)
         ]
 
@@ -128,7 +128,7 @@ class Region:
                 await asyncio.sleep(POLL_SECONDS)
 
     async def stop(self) -> None:
-        await stop_all(self._nodes, STOP_SECONDS)
+        await stop_children(self._nodes, STOP_SECONDS)
 
 
 async def offline(*arguments: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from ...utils.child_processes import Child
+from ...extend import ChildProcess
 from . import criteria, drill_job_helpers
 from .attempt_journal import worker_of
 from .base import Script
@@ -22,7 +22,7 @@ class WorkerLoss(Script):
     name = "worker-loss"
     summary = "kill -9 of one of the drill's two workers while it runs jobs."
 
-    victim: Child
+    victim: ChildProcess
     held: frozenset[str] = frozenset()
     killed_at = 0.0
 

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from ...utils.child_processes import Child, stop_all
+from ...extend import ChildProcess, stop_children
 from . import attempt_journal as journal
 from .attempt_journal import JOURNAL_VARIABLE, Run
 from .step import DrillError
@@ -35,7 +35,7 @@ class Crew:
         self._nodes = nodes
         self._queue = queue
         self._cell = cell
-        self.workers: list[Child] = []
+        self.workers: list[ChildProcess] = []
 
     async def hire(self, count: int) -> None:
         """Starts workers and waits until they are serving. Raises DrillError if one fails to
@@ -43,7 +43,7 @@ class Crew:
         began = [await self._start(len(self.workers) + 1) for _ in range(count)]
         await asyncio.gather(*map(self._until_serving, began))
 
-    async def _start(self, number: int) -> Child:
+    async def _start(self, number: int) -> ChildProcess:
         name = f"{self._queue}-{number}"
         argv = [sys.executable, "-m", "quorate", "worker", "quorate.contrib.drill.tasks:app"]
         argv += ["--queues", self._queue, "--name", name]
@@ -54,12 +54,12 @@ class Crew:
         env = environment(
             **keys, **{JOURNAL_VARIABLE: str(self._journal), "QUORATE_NODES": ",".join(self._nodes)}
         )
-        worker = Child(name, argv, self._folder, env)
+        worker = ChildProcess(name, argv, self._folder, env)
         await worker.start()
         self.workers.append(worker)  # Record it now: an abort may come at the next await.
         return worker
 
-    async def _until_serving(self, worker: Child) -> None:
+    async def _until_serving(self, worker: ChildProcess) -> None:
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + REGISTER_SECONDS
         while " serves http" not in worker.log_text():
@@ -71,11 +71,11 @@ class Crew:
         """Returns the executions recorded in the journal, in start order."""
         return journal.read(self._journal)
 
-    def running_on(self, worker: Child) -> set[str]:
+    def running_on(self, worker: ChildProcess) -> set[str]:
         """Returns the ids of the jobs that the worker has started and not finished."""
         name = journal.worker_of(worker.pid)
         return {run.job_id for run in self.runs() if run.worker == name and run.ended_s is None}
 
     async def stop(self) -> None:
         """Stops all workers, and kills those that do not exit in time."""
-        await stop_all(self.workers, STOP_SECONDS)
+        await stop_children(self.workers, STOP_SECONDS)

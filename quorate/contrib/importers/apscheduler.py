@@ -9,7 +9,7 @@ from typing import Any
 
 from ...application.tasks import Task
 from ...clients.durations import to_rfc3339
-from ...utils.lazy_annotations import header_of
+from ...extend import signature_of
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, SECOND
 from . import safe_pickle
 from .cron_dialect_translation import Field, expand, spelled
@@ -156,7 +156,7 @@ def _payload(
     if isinstance(function, Task):
         return plain(function.signature().split(args, named, function.name)[0], "an argument")
     if function is not None:
-        signature = header_of(function)
+        signature = signature_of(function)
         named, count = signature.bind(*args, **named).arguments, len(signature.parameters)
         args = [next(iter(named.values()))] if count == 1 else []
     if args and (named or len(args) > 1) and function is None:

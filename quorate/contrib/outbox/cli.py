@@ -62,7 +62,7 @@ def add(group: argparse.ArgumentParser) -> None:
 
 
 def _address(args: argparse.Namespace) -> str:
-    from ...utils import django_setup
+    from ... import extend
 
     address = args.database or bare(os.environ.get(ADDRESS, ""))
     if not address:
@@ -70,7 +70,7 @@ def _address(args: argparse.Namespace) -> str:
             f"name the database that has the outbox table, as an argument or in {ADDRESS}"
         )
     if "://" not in address:
-        django_setup.set_up()
+        extend.set_up_django()
     return str(address)
 
 
@@ -110,8 +110,7 @@ def run_relay(args: argparse.Namespace) -> None:
     """Runs `quorate outbox relay`."""
     import asyncio
 
-    from ...extend import configure_logging
-    from ...utils.stop_signals import listen
+    from ...extend import configure_logging, on_stop_signal
     from . import Relay
 
     configure_logging("INFO", is_json=False)
@@ -122,7 +121,7 @@ def run_relay(args: argparse.Namespace) -> None:
             relay = Relay(address, nodes=getattr(args, "nodes", None))
         except ValueError as error:
             raise UsageError(str(error)) from None
-        undo = listen(relay.stop, relay.stop)
+        undo = on_stop_signal(relay.stop, relay.stop)
         try:
             await relay.run()
         finally:

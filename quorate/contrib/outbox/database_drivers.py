@@ -10,9 +10,9 @@ from math import ceil
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
+from ... import extend
 from ...errors import QuorateError
 from ...extend import mask_urls
-from ...utils import django_connections
 from . import relay_connection as limits
 from .database_urls import CONNECT_SECONDS, mysql_options, postgresql_url
 from .table import MYSQL, POSTGRESQL, SQLITE, Dialect
@@ -43,7 +43,7 @@ def database_at(address: str, *, creates: bool = False) -> Database:
     created. Raises ValueError for an invalid address, and QuorateError if no driver is
     installed."""
     scheme, mark, _ = address.partition("://")
-    if not mark and django_connections.are_used():
+    if not mark and extend.is_django_in_use():
         found: Database = import_module("quorate.contrib.django.outbox").database_of(address)
         return found
     dialect = KINDS.get(scheme.partition("+")[0])  # SQLAlchemy appends +driver.

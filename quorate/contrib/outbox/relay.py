@@ -16,7 +16,7 @@ from uuid import uuid4
 
 from ...clients.client import Client
 from ...clients.sync import LoopThread
-from ...utils.minimal_thread_pool import JobThreads
+from ...extend import ThreadPool
 from . import relay_wakeup
 from .database_drivers import database_at
 from .deferred_rows import route_of
@@ -89,7 +89,7 @@ class Relay:
 
     async def run(self) -> None:
         """Relays jobs until `stop` is called."""
-        client, threads = self._client(), JobThreads(threads_max=1)
+        client, threads = self._client(), ThreadPool(threads_max=1)
         loop = asyncio.get_running_loop()
         relay_wakeup.listen(self, partial(loop.call_soon_threadsafe, self._is_woken.set))
         try:
@@ -302,5 +302,5 @@ class OutageLog:
         self._pause_seconds = 0.0
 
 
-async def _in(threads: JobThreads, function: Callable[..., T], *values: Any) -> T:
+async def _in(threads: ThreadPool, function: Callable[..., T], *values: Any) -> T:
     return cast(T, await threads.run(partial(function, *values)))

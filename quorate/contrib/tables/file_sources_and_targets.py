@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from ...errors import QuorateError
-from ...utils.atomic_files import sync_folder
+from ...extend import sync_folder
 from ...wire.outgoing.fsspec_transfer import put_file
 from ...wire.self_cleaning_temp_folders import OwnFolder
 from .column_types import Kind

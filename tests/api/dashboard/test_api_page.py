@@ -18,6 +18,7 @@ async def test_a_browser_gets_the_page_and_others_what_they_got(api):
     for accept in ("*/*", "application/json"):
         answer = await api("GET", "/", Accept=accept)
         assert (answer.status, answer.code) == (404, "not_found")
+        assert "does not accept HTML" in answer.json["detail"]
 
 
 async def test_the_policy_lets_in_nothing_but_the_page(api):

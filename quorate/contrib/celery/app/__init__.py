@@ -14,8 +14,8 @@ from functools import cached_property
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from .... import extend
 from ....application.app import Scheduler
-from ....utils import django_setup
 from .. import internal_canvas_jobs
 from ..broker_connection_shim import Connection
 from ..canvas import MAP, STARMAP, Signature, signature
@@ -227,7 +227,7 @@ class Celery:
         if self._is_finalized:
             return
         self._is_finalized = True
-        django_setup.set_up()
+        extend.set_up_django()
         for name in (*(self.conf.imports or ()), *(self.conf.include or ())):
             importlib.import_module(name)
         self._discover()

@@ -13,7 +13,7 @@ from functools import lru_cache, wraps
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from ....utils.lazy_annotations import header_of
+from ....extend import signature_of
 from ..exceptions import Ignore, ImproperlyConfigured, MaxRetriesExceededError, Reject, Retry
 from ..request import Request, request_of, running
 
@@ -30,7 +30,7 @@ INSTEAD = {
     "Strategy": "use the hooks of app.scheduler",
     "Request": "use the hooks of app.scheduler",
 }
-_cached_header = lru_cache(maxsize=1_024)(header_of)  # Every `delay` checks its arguments.
+_cached_header = lru_cache(maxsize=1_024)(signature_of)  # Every `delay` checks its arguments.
 
 
 class Task:
@@ -108,7 +108,7 @@ class Task:
             return
         name = getattr(self.run, "__name__", self.name)
         try:
-            (_cached_header if inspect.isroutine(self.run) else header_of)(self.run).bind(
+            (_cached_header if inspect.isroutine(self.run) else signature_of)(self.run).bind(
                 *args, **kwargs
             )
         except TypeError as error:
@@ -133,7 +133,7 @@ class Task:
     def takes_failure_details(self, args: Any = (), kwargs: Any = ()) -> bool:
         """Whether this task, as an errback with these stored arguments, is called with the request,
         the exception and the traceback rather than with the id of the failed task."""
-        parameters = header_of(self.run).parameters.values()
+        parameters = signature_of(self.run).parameters.values()
         by_position = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
         free = [each for each in parameters if each.kind in by_position and each.name not in kwargs]
         if inspect.ismethod(self.run) and hasattr(self, "__wrapped__"):
@@ -244,7 +244,7 @@ class Task:
         old_args, old_kwargs = self.request.args, self.request.kwargs
         if (args is None) == (kwargs is None):
             return (old_args, old_kwargs) if args is None else (args, kwargs)
-        parameters = header_of(self.run).parameters.values()
+        parameters = signature_of(self.run).parameters.values()
         names = [each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
         if any(each.kind is each.POSITIONAL_ONLY for each in parameters):
             names = []

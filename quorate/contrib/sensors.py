@@ -21,17 +21,15 @@ from contextlib import closing
 from datetime import date, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from .application.context import current
-from .application.tasks import must_be_awaited
-from .clients.durations import Duration, to_seconds
-from .clients.upload_file_to_url import without_credentials
-from .errors import NonRetryable, QuorateError, RetryLater
-from .utils.minimal_thread_pool import run_apart
+from ..application.context import current
+from ..clients.durations import to_seconds
+from ..errors import NonRetryable, QuorateError, RetryLater
+from ..extend import Duration, must_be_awaited, run_in_thread, strip_credentials
 
 if TYPE_CHECKING:
-    from .application.app import Scheduler
-    from .clients.client import Client
-    from .wire.schedules import RunDate
+    from ..application.app import Scheduler
+    from ..clients.client import Client
+    from ..wire.schedules import RunDate
 
 __all__ = ["NotReady", "Sensor", "SensorTimeout", "file", "http", "schedule_run", "sql"]
 
@@ -82,7 +80,7 @@ class Sensor(Generic[T]):
         times = _seconds(timeout, every)
         try:
             is_async = inspect.iscoroutinefunction(self._check)
-            found = self._check() if is_async else await run_apart(self._check)
+            found = self._check() if is_async else await run_in_thread(self._check)
             found = await found if inspect.isawaitable(found) else found
         except NotReady as why:
             found = why
@@ -153,7 +151,7 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
             ) from None
         return sorted(map(files.unstrip_protocol, files.glob(inner))) or None
 
-    return Sensor(without_credentials(pattern), check)
+    return Sensor(strip_credentials(pattern), check)
 
 
 def sql(database: str, query: str, parameters: Sequence[Any] = ()) -> Sensor[tuple[Any, ...]]:
@@ -179,16 +177,16 @@ def sql(database: str, query: str, parameters: Sequence[Any] = ()) -> Sensor[tup
             raise
         return tuple(row) if row and row[0] and row[0] != "0" else None
 
-    return Sensor(f"a query on {without_credentials(database)}", check)
+    return Sensor(f"a query on {strip_credentials(database)}", check)
 
 
 def _connect(database: str) -> Any:
     try:
         if database.startswith("duckdb://"):
-            from .contrib.tables.table_urls import open_store
+            from .tables.table_urls import open_store
 
             return open_store(database).connection
-        from .contrib.outbox.database_drivers import database_at
+        from .outbox.database_drivers import database_at
 
         return database_at(database).connect()
     except ValueError as error:
@@ -221,13 +219,13 @@ class _HttpSensor(Sensor[Any]):
     def __init__(
         self, url: str, headers: Mapping[str, str] | None, until: Callable[[Any], object] | None
     ) -> None:
-        super().__init__(without_credentials(url), self._get)
+        super().__init__(strip_credentials(url), self._get)
         self._url, self._headers, self._until = url, headers, until
 
     async def _get(self) -> tuple[Any]:
         import msgspec
 
-        from .wire.outgoing import NotAllowed, NotAnswered, Outgoing
+        from ..wire.outgoing import NotAllowed, NotAnswered, Outgoing
 
         outgoing = Outgoing()
         try:
