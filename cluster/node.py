@@ -47,10 +47,9 @@ from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.traces import exporters
 from cluster.actors.workers.failure_detector import Detector
-from cluster.actors.workers.function_wakeups import send_wakeups_to_workers
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
-from cluster.actors.workers.registry import WorkerRegistry
+from cluster.actors.workers.registry import WorkerRegistry, send_wakeups_to_workers
 from cluster.api.http.tls import peer_context
 from cluster.api.nodes.peer_clock_client import PeerClockClient
 from cluster.api.nodes.peer_history_client import PeerHistoryClient

@@ -8,9 +8,8 @@ Clocks cannot sleep. Use the event loop to wait, and the replicated timer wheel 
 matter to the cluster.
 """
 
-from cluster.clock.clock_interface import Clock, ManualClock, SystemClock, elapsed_ms
+from cluster.clock.clock_interface import Clock, ManualClock, SystemClock, elapsed_ms, host_id
 from cluster.clock.guarded_clock import GuardedClock, Reading
-from cluster.clock.host_identity import host_id
 from cluster.clock.jump_guard import WAIT_MS, Change, Guard, Trust, Votes, agreement
 
 __all__ = [

@@ -1,7 +1,13 @@
-"""The `Clock` protocol, the system clock, and a manual clock for tests."""
+"""The `Clock` protocol, the system clock and the id of its host, and a manual clock for tests."""
 
+import platform
 import time
+import uuid
+from hashlib import blake2b
+from pathlib import Path
 from typing import Protocol
+
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")  # The same in all containers of a host.
 
 
 class Clock(Protocol):
@@ -63,3 +69,13 @@ class ManualClock:
     def set_now(self, now_ms: int) -> None:
         """Step the wall clock in either direction, without changing monotonic time."""
         self._now_ms = now_ms
+
+
+def host_id() -> str:
+    """Return an opaque id of the host whose clock this process reads. The id is equal for
+    exactly the processes that share this kernel, including those in containers."""
+    try:
+        name = BOOT_ID.read_text(encoding="ascii").strip()
+    except (OSError, UnicodeDecodeError):
+        name = f"{platform.node()} {uuid.getnode()}"
+    return blake2b(name.encode(), digest_size=8).hexdigest()

@@ -32,9 +32,13 @@ from .regions.region_coordinator import Regions
 from .replication.election import Election
 from .replication.follower_appends import Acceptor
 from .replication.linearizable_reads import Reads
-from .replication.message_checks import implausibility_of
 from .replication.replicator import Replicator
 from .snapshots.install import Installer
+
+# This allows several elections per second for longer than any node could be offline. A faulty node
+# could still leap this far a billion times before terms run out. The limit also keeps
+# generations apart, so it must stay below half of `TERMS_PER_GENERATION`.
+TERM_LEAP_MAX = 1 << 32
 
 
 class Events(Side):
@@ -114,3 +118,36 @@ class Events(Side):
                 self._counters.dropped["unexpected_message"] += 1
         except FrameError as error:
             self._counters.dropped[error.reason] += 1
+
+
+def implausibility_of(message: Message, blob_bytes: int, own_term: int) -> str:
+    """Return the counter name for an impossible message, or "" if the message is plausible.
+
+    The decoder checks types and ranges, and Raft assumes that members do not lie. These checks only
+    keep a bug in one member from causing irreversible harm, especially a term so high that no
+    election could follow it.
+    """
+    if getattr(message, "term", 0) > own_term + TERM_LEAP_MAX:
+        return "absurd_term"
+    contradicts = CONTRADICTIONS.get(type(message))
+    return "absurd_message" if contradicts and contradicts(message, blob_bytes) else ""
+
+
+def _is_absurd_append(message: Append, blob_bytes: int) -> bool:
+    return message.prev_term > message.term or bool(blob_bytes) != bool(message.count)
+
+
+def _is_absurd_campaign(message: RequestVote | PreVote, blob_bytes: int) -> bool:
+    return message.last_term > message.term
+
+
+def _is_absurd_chunk(message: SnapshotChunk, blob_bytes: int) -> bool:
+    return message.index_term > message.term or message.offset + blob_bytes > message.size
+
+
+CONTRADICTIONS: dict[type[Message], Callable[[Any, int], bool]] = {
+    Append: _is_absurd_append,
+    RequestVote: _is_absurd_campaign,
+    PreVote: _is_absurd_campaign,
+    SnapshotChunk: _is_absurd_chunk,
+}

@@ -22,7 +22,7 @@ from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Unreadable
-from cluster.machine.effects import Effects, new_effects
+from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
@@ -31,7 +31,7 @@ from cluster.machine.feature_level_support import (
     is_known,
 )
 from cluster.machine.jobs import lock_handover
-from cluster.machine.jobs.ending import follow_ups_after_stop
+from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.links import follow_up_immediate_dispatch, job_end_watchers
 from cluster.machine.locks import new_leader
 from cluster.machine.nouns import NOUNS
@@ -48,6 +48,7 @@ from cluster.machine.time.replicated_timers import (
     in_order,
 )
 from cluster.machine.time.timer_handlers import fire
+from cluster.machine.workflows.pausing import go_on
 
 for _name in (name for noun in NOUNS for name in noun.reducers):
     import_module(f"cluster.machine.{_name}")
@@ -245,7 +246,7 @@ def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
         yield
         state.tables.undo_log.write_for_stopped(row.letter.job.id)
         try:
-            yield from follow_ups_after_stop.start_waiting_work(state, row, effects)
+            yield from _start_waiting_work(state, row, effects)
         except MemoryError:
             raise
         except Exception as bug:
@@ -322,3 +323,16 @@ def _roll_legacy_digest(state: State, results: list[Result], counters: tuple[int
     if state.version_gone:
         digest = zlib.crc32(_encode(state.version_gone), digest)
     state.digest = digest
+
+
+def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Steps[None]:
+    """Start the callbacks, workflow steps and compensations that waited for a cancelled attempt
+    to stop."""
+    letter, tables = row.letter, state.tables
+    if tables.watched:
+        error = letter.error_type, letter.error_message
+        finished = Finished(letter.job, letter.finished_ms, None, *error)
+        yield from job_end_watchers.notify_stopped(state, row, finished, effects)
+    flow = tables.workflows.by_id.get(row.workflow_id)
+    if flow is not None and not tables.stopping.are_of(flow.id):
+        yield from go_on(state, flow, effects)

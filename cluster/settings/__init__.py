@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Meta
 
 from quorate.wire.parsing.env_value_cleanup import bare
+from quorate.wire.parsing.text_encodings import decode_secret
 
 from .addresses import (
     SettingsError,
@@ -27,7 +28,6 @@ from .addresses import (
     require_one_spelling,
 )
 from .file_env_and_flags import Layers, flag_of, secret_names, variable_of
-from .secret_file import secret_of
 from .url_credential_masking import HIDDEN, without_credentials
 
 __all__ = [
@@ -578,3 +578,28 @@ def _check_numbers(settings: Settings) -> None:
             f"payload_max_bytes = {settings.payload_max_bytes} does not fit into request_max_bytes "
             f"({settings.request_max_bytes}): raise that or lower this"
         )
+
+
+def secret_of(path: Path, given: str | None, name: str) -> str:
+    """Return the secret in `path`, without trailing line breaks.
+
+    `given` is the value of the setting `name`, if that is also set; the two must be equal. Raises
+    SettingsError.
+    """
+    try:
+        secret = decode_secret(path.read_bytes()).rstrip("\r\n")
+    except OSError as error:
+        raise SettingsError(
+            f"{name}_file = {str(path)!r} cannot be read ({error.strerror}): check the "
+            "path and its permissions"
+        ) from None
+    except ValueError:
+        raise SettingsError(
+            f"{name}_file = {str(path)!r} is not text: fill it with e.g. the output of "
+            "`openssl rand -base64 32`"
+        ) from None
+    if not secret:
+        raise SettingsError(f"{name}_file = {str(path)!r} is empty: write a secret into it")
+    if given not in (None, secret):
+        raise SettingsError(f"{name} and {name}_file are both set, and differ: leave one out")
+    return secret

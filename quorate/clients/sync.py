@@ -11,6 +11,7 @@ import asyncio
 import atexit
 import concurrent.futures
 import inspect
+import logging
 import os
 import sys
 import threading
@@ -23,7 +24,6 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
-from .connection.blocking_call_warning import warn_inside_loop
 from .connection.sync_async_bridge import RUNNER, sleep
 from .durations import Duration
 from .handle import Handle
@@ -44,6 +44,9 @@ else:
 T = TypeVar("T")
 R = TypeVar("R")
 NOTICE_STOP_SECONDS = 0.1
+
+logger = logging.getLogger("quorate")
+_told: set[str] = set()  # The warning is logged once per process.
 
 
 class LoopThread:
@@ -539,3 +542,31 @@ class SyncClient(_SyncView, _Calls):
     def close(self) -> None:
         """Closes the connections; idempotent."""
         self._own.thread.stop()
+
+
+def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:
+    """Logs a warning if the caller is about to block a running event loop to wait for `work`."""
+    if _told:
+        return
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return
+    file, line = _caller()
+    _told.add(file)
+    logger.warning(
+        "%s() blocks the event loop until the cluster responds (%s, line %d). In an "
+        "`async def`, write `await task.submit(...)` and `await job.result()`, or call "
+        "it through `await asyncio.to_thread(...)`",
+        getattr(work, "__name__", "this call"),
+        file,
+        line,
+    )
+
+
+def _caller() -> tuple[str, int]:
+    """Returns the file and line of the innermost frame outside `quorate`."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("quorate."):
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno

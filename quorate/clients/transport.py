@@ -13,6 +13,8 @@ import contextlib
 import json
 import os
 import random
+import socket
+import ssl
 import sys
 import threading
 import time
@@ -25,6 +27,7 @@ from ..wire import lazy_ca_loading  # noqa: F401
 # isort: split
 import aiohttp
 import msgspec
+from yarl import URL
 
 from ..errors import (
     ClientClosed,
@@ -48,7 +51,7 @@ from .connection.http1 import NOT_SENT, Timeout, target_of
 from .connection.member_discovery import LEADER_HEADER, DiscoveryTask, DiscoveryThread
 from .connection.per_loop_connections import LoopConnections, once
 from .connection.per_loop_storage import PerLoop
-from .connection.tls_probe import speaks_tls
+from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .texts.secret_masking import masked
 
@@ -81,6 +84,8 @@ NOT_APPLIED_CODES = frozenset(
 )
 
 _decode_json = msgspec.json.Decoder().decode
+
+TLS_PROBE_SECONDS = 1.0
 
 
 def node_list(nodes: str | Sequence[str] | None) -> list[str]:
@@ -521,3 +526,25 @@ def _key_ttl(call_seconds: float) -> str:
     generated. The key is not used after the call, and a day of keys would fill the memory of a busy
     cluster."""
     return str(round(min(KEY_MARGIN_SECONDS + 2 * call_seconds, KEY_TTL_MAX_SECONDS)))
+
+
+async def speaks_tls(node: str) -> bool:
+    """Returns whether the node at an `http` URL accepts a TLS handshake. No data is sent, so the
+    certificate is not verified. This detects a node that closes connections because it expects
+    HTTPS."""
+    url = URL(node)
+    if url.scheme != "http" or url.host is None:
+        return False
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    try:
+        if is_blocking():
+            with socket.create_connection((url.host, url.port or 80), TLS_PROBE_SECONDS) as plain:
+                context.wrap_socket(plain).close()
+            return True
+        async with asyncio.timeout(TLS_PROBE_SECONDS):
+            _, writer = await asyncio.open_connection(url.host, url.port, ssl=context)
+    except (OSError, TimeoutError):  # A plain HTTP server fails the handshake.
+        return False
+    writer.close()
+    return True

@@ -15,10 +15,11 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import os
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self
@@ -46,8 +47,7 @@ from ..wire.parsing.app_release_label import RELEASE
 from ..wire.parsing.prices import PRICE
 from . import worker_labels
 from .actual_cost_reporting import CostReporter
-from .bounded_shutdown_wait import within
-from .descriptor_leaks import Descriptors
+from .frame_decoding import Key
 from .large_output_store import OutputStore, require_store
 from .link_interface import Identity, Link, LinkParts
 from .long_poll_link import PollLink
@@ -65,7 +65,6 @@ from .served_tasks_and_queues import (
     require_valid_built_in_queues,
     run_companions,
 )
-from .shutdown_errors import ResultsUndelivered, WorkerAborted
 from .step_store import StepLink
 from .watchdog import Watchdog
 from .websocket_link import StreamLink
@@ -87,6 +86,18 @@ DELIVER_SECONDS = 5.0  # for delivering the last results, if that much time is l
 LAST_SECONDS = 0.5  # the minimum for each final step
 
 LINKS: dict[str, Callable[[LinkParts], Link]] = {"stream": StreamLink, "poll": PollLink}
+
+
+class WorkerAborted(QuorateError):
+    """A second signal or `abort` ended the worker without a graceful shutdown."""
+
+    code = "worker_aborted"
+
+
+class ResultsUndelivered(QuorateError):
+    """The worker has shut down, but no node acknowledged its last results. Those jobs run again."""
+
+    code = "results_undelivered"
 
 
 class Worker:
@@ -553,6 +564,40 @@ class Worker:
 
 def _nothing() -> None:
     return
+
+
+async def within(work: Any, seconds: float | None) -> bool:
+    """Awaits `work` for at most `seconds`, and returns whether it finished."""
+    try:
+        await asyncio.wait_for(work, seconds)
+    except TimeoutError:
+        return False
+    return True
+
+
+class Descriptors:
+    """Detects that tasks have leaked all file descriptors. Every job would then fail at once,
+    and the worker would take and fail ever more jobs."""
+
+    def __init__(self) -> None:
+        self._holders: set[Key] | None = None  # the attempts that ran when descriptors ran out
+
+    def are_lost(self, running: Callable[[], Collection[Key]]) -> bool:
+        """Whether no descriptor is free, although all jobs that could have held them have ended."""
+        if _has_free_descriptor():
+            self._holders = None
+            return False
+        if self._holders is None:
+            self._holders = set(running())
+        return self._holders.isdisjoint(running())
+
+
+def _has_free_descriptor() -> bool:
+    try:
+        os.close(os.open(os.devnull, os.O_RDONLY))
+    except OSError as error:
+        return error.errno not in (errno.EMFILE, errno.ENFILE)
+    return True
 
 
 __all__ = ["ResultsUndelivered", "Worker", "WorkerAborted"]

@@ -7,7 +7,7 @@ are resent, and their attempt numbers fence out stale ones. Use it only on the e
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from operator import itemgetter
 from typing import Any, NamedTuple
 
@@ -16,8 +16,6 @@ from ..clients.texts import safe
 from ..clients.texts.log_masking import hide_in_records
 from ..clients.texts.secret_masking import Mask
 from ..wire.frames import encode
-from .checkpoint_sender import AT_ONCE as CHECKPOINTS_AT_ONCE
-from .checkpoint_sender import CheckpointOutbox
 from .durable_step_frames import StepOutbox
 from .frame_decoding import Key
 from .stream_chunk_sender import ChunkOutbox
@@ -34,6 +32,12 @@ _key_of = itemgetter(0, 1)
 
 MEASUREMENTS_PER_FRAME = 10_000
 NO_MEASUREMENT = 0, 0, 0, 0
+
+CHECKPOINT_INTERVAL_SECONDS = 1.0
+EARLY_SECONDS = 0.01  # tolerance for a timer that fires early
+CHECKPOINTS_AT_ONCE = 100  # in a frame
+
+Checkpoint = tuple[int, int, bytes]  # job id, attempt, state
 
 
 class Result(NamedTuple):
@@ -441,3 +445,60 @@ class MeasureOutbox:
 
     def resend(self) -> None:
         self._unsent = dict.fromkeys(self._known)
+
+
+class CheckpointOutbox:
+    """Buffers the checkpoints of running jobs, and sends the latest of each once a second.
+
+    A result never overtakes an earlier checkpoint. After a reconnect all checkpoints are resent.
+    Use the outbox only on the event loop. It sets `wake` when checkpoints are due.
+    """
+
+    def __init__(self, wake: asyncio.Event) -> None:
+        self._wake = wake
+        self._latest: dict[Key, bytes] = {}
+        self._unsent: dict[Key, None] = {}
+        self._next_at = 0.0  # on the loop's clock
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self._latest)
+
+    def put(self, key: Key, state: bytes) -> None:
+        """Replaces the attempt's previous checkpoint."""
+        self._latest[key] = state
+        self._unsent[key] = None
+        if self._timer is None:
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake.set)
+
+    def take(self, ended: Container[Key]) -> list[Checkpoint]:
+        """Returns the checkpoints that are due, and those of attempts that have `ended`."""
+        loop = asyncio.get_running_loop()
+        is_due = loop.time() >= self._next_at - EARLY_SECONDS
+        keys = [key for key in self._unsent if is_due or key in ended]
+        for key in keys:
+            del self._unsent[key]
+        if is_due:
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+            if keys:
+                self._next_at = loop.time() + CHECKPOINT_INTERVAL_SECONDS
+        return [(*key, self._latest[key]) for key in keys]
+
+    def forget(self, keys: Iterable[Key]) -> None:
+        """Drops the checkpoints of attempts whose results are acknowledged or no longer needed."""
+        for key in keys:
+            self._latest.pop(key, None)
+            self._unsent.pop(key, None)
+
+    def hurry(self) -> None:
+        """Makes the pending checkpoints due at once."""
+        self._next_at = 0.0
+        self._wake.set()
+
+    def resend(self) -> None:
+        """Marks all checkpoints as unsent after a reconnect."""
+        self._unsent = dict.fromkeys(self._latest)
+        self._next_at = 0.0

@@ -7,13 +7,13 @@ import asyncio
 import pytest
 
 from quorate import Scheduler
-from quorate.clients.connection import blocking_call_warning as blocked_loops
+from quorate.clients import sync
 
 
 async def test_a_blocking_call_in_a_coroutine_is_told_once(
     app: Scheduler, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blocked_loops, "_told", set())
+    monkeypatch.setattr(sync, "_told", set())
     await asyncio.to_thread(app.sync_parts()[1].run, asyncio.sleep(0))  # a thread has no loop
     app.sync_parts()[1].run(asyncio.sleep(0))
     app.sync_parts()[1].run(asyncio.sleep(0))
@@ -26,7 +26,7 @@ async def test_a_blocking_call_in_a_coroutine_is_told_once(
 def test_without_a_loop_nothing_is_said(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(blocked_loops, "_told", set())
+    monkeypatch.setattr(sync, "_told", set())
     app = Scheduler("http://127.0.0.1:1")
     app.sync_parts()[1].run(asyncio.sleep(0))
     app.sync_parts()[1].stop()

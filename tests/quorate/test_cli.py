@@ -21,7 +21,7 @@ from cluster.consensus import MembershipError
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate import Client, JobRequest
 from quorate.cli import main
-from quorate.cli.cluster import upgrade
+from quorate.cli.cluster import commands
 from quorate.cli.command_line import build_parser
 from quorate.cli.options import UsageError
 from quorate.cli.output import print_table
@@ -307,7 +307,7 @@ async def test_the_feature_level_is_raised(
     ],
 )
 def test_an_upgrade_is_told_in_words(answer: dict[str, Any], sentence: str) -> None:
-    assert sentence in upgrade._sentence(answer)
+    assert sentence in commands._upgrade_summary(answer)
 
 
 def test_tables_are_aligned(capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,10 +12,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from heapq import merge
 from itertools import count, islice
 from operator import itemgetter
+from typing import Any
 
-from cluster.actors.dispatch.lanes_awaiting_workers import ParkedLanes, Resting
+from sortedcontainers import SortedList
+
 from cluster.actors.dispatch.large_job_reservations import ReservedWorkers
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
@@ -29,7 +32,7 @@ from cluster.actors.dispatch.queues.lane_heaps import (
 from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.sticky_routing import sticky_value
-from cluster.actors.dispatch.worker_capacity import Share
+from cluster.actors.dispatch.worker_capacity import Pool, Share
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.tables import Job, Tables
@@ -56,6 +59,11 @@ FEW = 4  # Use the label index if it yields fewer than a quarter of the free wor
 LaneKey = tuple[str, str]
 Among = dict[Session, None] | None  # The candidate workers for a lane. None means all workers.
 DemandKey = tuple[LaneKey, Labels, Labels, tuple[str, ...]]
+
+Label = tuple[str, str]
+Resting = tuple[HeadKey, int, KeyedLane]
+SWEPT_MIN = 1_000  # With fewer parked lanes, sweeping out the empty ones is not worthwhile.
+NO_LABEL = ("", "")
 
 
 def _no_preference(session: Session) -> int:
@@ -479,3 +487,60 @@ class Placement:
         for job in jobs:
             self._given[job.id] = worker_id, wants
             self._in_flight.book(worker_id, wants, +1)
+
+
+class ParkedLanes:
+    """The lanes whose requirements no free worker meets, indexed by queue and task, and by one
+    label that their jobs require.
+
+    A parked lane costs nothing until a suitable worker has capacity. The lanes that may fit that
+    worker are then looked up, the most urgent first.
+    """
+
+    def __init__(self) -> None:
+        self._places: dict[KeyedLane, tuple[Label, Resting]] = {}
+        self._lanes: dict[tuple[str, str], dict[str, dict[str, Any]]] = {}
+        self._numbers = count()  # Breaks ties, because lanes are not comparable.
+        self._swept = SWEPT_MIN
+
+    def __contains__(self, lane: object) -> bool:
+        return lane in self._places
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def add(self, lane: KeyedLane, head: HeadKey, label: Label | None) -> None:
+        self.drop(lane)
+        if len(self._places) >= self._swept:
+            for other in [other for other in self._places if other.is_empty]:
+                self.drop(other)
+            self._swept = 2 * len(self._places) + SWEPT_MIN
+        name, value = label or NO_LABEL
+        place = head, next(self._numbers), lane
+        self._places[lane] = (name, value), place
+        values = self._lanes.setdefault(lane.key, {}).setdefault(name, {})
+        values.setdefault(value, SortedList()).add(place)
+
+    def drop(self, lane: KeyedLane) -> None:
+        if lane not in self._places:
+            return
+        (name, value), place = self._places.pop(lane)
+        names = self._lanes[lane.key]
+        names[name][value].remove(place)
+        if not names[name][value]:
+            del names[name][value]
+        if not names[name]:
+            del names[name]
+        if not names:
+            del self._lanes[lane.key]
+
+    def of(self, pool: Pool, labels: Mapping[str, str], after: Resting | None) -> Iterator[Resting]:
+        """Yield the lanes after `after` that may fit a worker with this pool and these labels."""
+        found: list[Any] = []
+        for key, names in self._lanes.items():
+            if pool.serves(*key):
+                for name, values in names.items():
+                    value = labels.get(name) if name else ""
+                    if value is not None and value in values:
+                        found.append(values[value].irange(after, None, (False, True)))
+        return merge(*found)

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -596,3 +597,21 @@ class Deprioritiser:
         session.is_last = False
         self._failures.pop(session.worker_id, None)
         self._follow(session)
+
+
+def send_wakeups_to_workers(raft: RaftState, registry: WorkerRegistry) -> WorkerRegistry:
+    """Start notifying workers when a wait of one of their durable functions has ended, and
+    return `registry`. Only the leader has sessions. A worker that misses a wake-up finds out by
+    polling."""
+    raft.on_effects(partial(_send_wakeups, registry), "functions_told")
+    return registry
+
+
+def _send_wakeups(registry: WorkerRegistry, effects: Effects, index: int) -> None:
+    by_worker: dict[int, list[tuple[int, int]]] = {}
+    for worker_id, job_id, attempt in effects.functions_told:
+        by_worker.setdefault(worker_id, []).append((job_id, attempt))
+    for worker_id, attempts in by_worker.items():
+        session = registry.sessions.get(worker_id)
+        if session is not None and session.sink is not None:
+            session.sink.send_woken(attempts)

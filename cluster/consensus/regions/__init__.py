@@ -2,7 +2,7 @@
 
 A standby is a set of learners in another region. `Regions` connects the parts:
 
-* `lag` measures how far each member is behind the leader.
+* `region_coordinator.Lag` measures how far each member is behind the leader.
 * `switchover_decisions` records the members' regions, moves the votes to another region (a
   switchover), and keeps the leader in the preferred region. It makes only ordinary, safe Raft
   changes.

@@ -27,10 +27,9 @@ from .bisect import Found, Range, find
 from .condition_language import ConditionError, parse_condition
 from .default_incident_condition import guess
 from .extract_operator_actions import OperatorAction
-from .idle_time_after_last_entry import IdlePeriod, with_quiet_end
 from .incident_file import export, unpack
 from .operator_action_text import words_of
-from .recorded_log import RecordedLog, leading_to, open_record
+from .recorded_log import IdlePeriod, RecordedLog, leading_to, open_record, with_quiet_end
 from .upgrade_rehearsal import DigestMark, rehearse
 
 

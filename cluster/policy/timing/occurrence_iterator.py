@@ -7,6 +7,7 @@ to remember only the last occurrence.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Generator, Iterator
 from functools import lru_cache
 from typing import TypeVar
@@ -14,16 +15,15 @@ from zlib import crc32
 
 from msgspec import Struct, structs
 
-from cluster.policy.timing.candidate_fire_times import Hit, Note
+from cluster.policy.timing.candidate_fire_times import Hit, Note, clock_text
 from cluster.policy.timing.holiday_rules import Calendars, named_days, observed
-from cluster.policy.timing.schedule_blackouts import blackout_end_ms, outside_blackouts
-from cluster.policy.timing.schedule_time_windows import closes_at_s, opens_at_s, within
+from cluster.policy.timing.schedule_time_windows import closes_at_s, is_open, opens_at_s, within
 from cluster.policy.timing.trigger_times import Hits, named, next_every_ms
 from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_day
 from quorate.wire.parsing.cron.errors import GaveUp
 from quorate.wire.parsing.cron.parse import Expression, depends_on_id, parse
-from quorate.wire.parsing.cron.zones import Zone, zone
+from quorate.wire.parsing.cron.zones import Zone, local_text, zone
 
 DAYS_MAX = 366  # The most days that `resume_ms` skips in one jump.
 
@@ -403,3 +403,32 @@ def _following(
     except GaveUp:
         return None  # No run comes soon.
     return hit.at_ms if hit is not None else None
+
+
+def outside_blackouts(plan: Plan, moment: Zone, hits: Hits) -> Hits:
+    """Wrap a source of hits so that hits inside a blackout are marked as omitted. A blackout is
+    a period in which a schedule launches nothing, whatever its triggers say."""
+    if not plan.blackouts and not plan.blackout_windows:
+        return hits
+    return lambda after_ms: _mark_blackouts(plan, moment, hits(after_ms))
+
+
+def blackout_end_ms(plan: Plan, at_ms: int) -> int:
+    """Return the end of the blackout span that contains this instant, or 0."""
+    at = bisect_right(plan.blackouts, at_ms, key=lambda span: span.from_ms)
+    return plan.blackouts[at - 1].until_ms if at and at_ms < plan.blackouts[at - 1].until_ms else 0
+
+
+def _mark_blackouts(plan: Plan, moment: Zone, hits: Iterator[Hit]) -> Iterator[Hit]:
+    for hit in hits:
+        text = "" if hit.reason else _blackout_text(plan, moment, hit.at_ms)
+        yield Hit(hit.at_ms, (), "blackout", text) if text else hit
+
+
+def _blackout_text(plan: Plan, moment: Zone, at_ms: int) -> str:
+    if until_ms := blackout_end_ms(plan, at_ms):
+        return f"in a blackout until {local_text(until_ms, plan.timezone)}"
+    local_s = moment.local_s(at_ms // 1000)
+    if plan.blackout_windows and is_open(plan.blackout_windows, local_s):
+        return f"{clock_text(local_s)} is in a daily blackout"
+    return ""

@@ -19,7 +19,7 @@ from ..output import (
     print_rows,
     wants_json,
 )
-from . import region_failover, upgrade
+from . import region_failover
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -79,7 +79,7 @@ def add(verbs: Commands) -> None:
             help="remove the node even if finished jobs that only it has are lost",
         )
     region_failover.add(verbs)
-    upgrade.add(verbs)
+    _add_upgrade(verbs)
     backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
     busy = ask(verbs, "overload", run_overload, "show or set the leader's load shedding stage")
     option(
@@ -291,3 +291,43 @@ def _correction(view: ClockCorrectionView) -> str:
     if view.dry_run and view.ahead_seconds:
         return f"time would be set back by {view.ahead_seconds:.0f} s"
     return "nothing to set back: the cluster's time matches the leader's clock"
+
+
+def _add_upgrade(verbs: Commands) -> None:
+    """Adds the `upgrade` subcommand to `quorate cluster`."""
+    parser = ask(
+        verbs,
+        "upgrade",
+        run_upgrade,
+        "raise the feature level to enable the new release's features; older releases "
+        "can then no longer join",
+    )
+    option(
+        parser,
+        "--to",
+        scope="upgrade",
+        type=int,
+        help="the feature level (default: the highest that any node supports)",
+    )
+    option(
+        parser,
+        "--dry-run",
+        scope="upgrade",
+        action="store_true",
+        help="only check whether all nodes are ready for the new feature level",
+    )
+
+
+async def run_upgrade(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate cluster upgrade`, the irreversible last step of an upgrade."""
+    answer = await client.upgrade(args.to, dry_run=args.dry_run)
+    return done(_upgrade_summary(answer), answer)
+
+
+def _upgrade_summary(answer: dict[str, Any]) -> str:
+    before, level = answer["before"], answer["level"]
+    if before == level:
+        return f"the cluster is at feature level {level} already"
+    if answer["dry_run"]:
+        return f"the cluster can be raised from feature level {before} to {level}"
+    return f"raised from feature level {before} to {level}"

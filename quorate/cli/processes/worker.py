@@ -35,14 +35,13 @@ from ..options import (
     size,
     use_key_file,
 )
-from . import container_options, external_engine_options, log_options, price_options
-from . import metrics_options as metrics
 from .worker_supervisor import begin_anew, fork_under_supervisor, report_planned_exit
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
     from ...application.worker_defaults import WorkerDefaults, WorkerFlags
     from ...executors import Sandbox
+    from ...executors.engine_settings import ContainerRules, Engines
     from ...executors.fork_server import ForkServer
     from ...worker import Worker
 
@@ -52,6 +51,8 @@ HERE = str(Path(__file__).parents[2])  # this package
 SPARE_SECONDS = 0.5  # Extra time for a worker that exits just at its deadline.
 EXIT_FAILED = 1
 EXIT_ABORTED = 130
+
+PRICE_OPTIONS = ("price", "regular_price", "preemptible", "off_peak")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -120,8 +121,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     option(
         parser, "--http-queues", help="run jobs of the built-in task `http` only from these queues"
     )
-    container_options.add(parser)
-    external_engine_options.add(parser)
+    _add_container_options(parser)
+    _add_engine_options(parser)
     option(
         parser,
         "--http-to",
@@ -187,7 +188,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
             "where to store large outputs, such as s3://bucket/outputs or file:///shared/outputs"
         ),
     )
-    metrics.add_option(parser)
+    _add_metrics_option(parser)
     option(parser, "--queues", help="queues to serve, separated by commas")
     option(parser, "--name", scope="worker", help="the worker's display name (default: host-pid)")
     option(
@@ -204,7 +205,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="NAME=AMOUNT",
         help="a resource that jobs can reserve, e.g. gpu=2; may be given more than once",
     )
-    price_options.add(parser)
+    _add_price_options(parser)
     option(
         parser,
         "--release",
@@ -233,7 +234,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         type=seconds,
         help="how long running jobs may continue after a stop signal (default: 5)",
     )
-    log_options.add(parser)
+    _add_log_options(parser)
 
 
 def _process_count(text: str) -> int:
@@ -306,20 +307,20 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 without=[name for name in RISKS if getattr(args, f"no_{name}", False)],
                 built_in_queues=bound,
                 http_to=args.http_to,
-                containers=container_options.rules_of(args),
-                engines=external_engine_options.engines_of(args),
+                containers=_container_rules(args),
+                engines=_engine_settings(args),
                 queues=queues,
                 name=args.name,
                 labels=labels,
                 resources=resources,
-                **price_options.said(args),
+                **_price_arguments(args),
                 protocol=args.protocol,
                 grace=DEFAULT_GRACE_SECONDS if said.grace_seconds is None else said.grace_seconds,
                 large_outputs=args.large_outputs,
             )
         except ValueError as error:
             raise UsageError(str(error)) from error
-        metrics.serve(args.metrics, worker)
+        _serve_metrics(args.metrics, worker)
         worker.restarts, worker.fork_server = True, fork_server
         worker.on_hurry = partial(_end_in_time, worker)
         for sentence in built_in_task_warnings([worker, *worker.beside]):
@@ -562,3 +563,167 @@ def load_app(spec: str) -> Scheduler:
         raise UsageError(f"{module.__name__} has no Scheduler named {name!r}{hint}")
     app.name = f"{module.__name__}:{name}"
     return app
+
+
+def _add_container_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the flags that let a worker run jobs in containers."""
+    option(
+        parser,
+        "--containers",
+        metavar="IMAGES",
+        help=(
+            "enable the task `container`, using the engine at DOCKER_HOST, and allow these "
+            "images, such as python:*,registry.example.org/*, or * for all"
+        ),
+    )
+    option(
+        parser,
+        "--container-queues",
+        help="run jobs of the built-in task `container` only from these queues",
+    )
+    option(
+        parser,
+        "--container-volumes",
+        help="folders and volumes that containers may mount, such as /data:ro,models",
+    )
+    option(
+        parser, "--container-network", help="the network that containers join, as for `docker run`"
+    )
+
+
+def _container_rules(args: argparse.Namespace) -> ContainerRules:
+    """Builds the container rules from the flags."""
+    from ...executors.engine_settings import ContainerRules
+
+    return ContainerRules(
+        _split_names(args.containers),
+        _split_names(args.container_volumes),
+        args.container_network or "",
+    )
+
+
+def _split_names(text: str | None) -> tuple[str, ...]:
+    return tuple(name.strip() for name in (text or "").split(",") if name.strip())
+
+
+def _add_engine_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the flags that let a worker give jobs to Kubernetes, Ray and Dask."""
+    option(
+        parser,
+        "--kubernetes",
+        metavar="NAMESPACE",
+        help="run the task `kubernetes`, with the pod's service account or a kubeconfig",
+    )
+    option(
+        parser,
+        "--kubernetes-queues",
+        help="run jobs of the built-in task `kubernetes` only from these queues",
+    )
+    option(
+        parser,
+        "--ray",
+        metavar="URL",
+        help="run the task `ray`, using the Jobs API at this address, such as http://head:8265",
+    )
+    option(
+        parser, "--ray-queues", help="run jobs of the built-in task `ray` only from these queues"
+    )
+    option(
+        parser,
+        "--dask",
+        metavar="ADDRESS",
+        help=(
+            "run the task `dask`, using the scheduler at this address, such as tcp://scheduler:8786"
+        ),
+    )
+    option(
+        parser, "--dask-queues", help="run jobs of the built-in task `dask` only from these queues"
+    )
+
+
+def _engine_settings(args: argparse.Namespace) -> Engines:
+    """Builds the engine settings from the flags."""
+    from ...executors.engine_settings import Engines
+
+    return Engines(args.kubernetes or "", args.ray or "", args.dask or "")
+
+
+def _add_log_options(parser: argparse.ArgumentParser) -> None:
+    option(
+        parser,
+        "--log-prints",
+        action="store_true",
+        help="also capture what jobs print to stdout and stderr in each job's log",
+    )
+    option(
+        parser,
+        "--log-format",
+        choices=("text", "json"),
+        default="text",
+        help="the format of the worker's log: lines of text, or JSON with times in UTC (default: "
+        "text)",
+    )
+    option(
+        parser,
+        "--log-level",
+        choices=("debug", "info", "warning", "error"),
+        default="info",
+        help="the level of the worker's own log on stderr (default: info)",
+    )
+
+
+def _add_metrics_option(parser: argparse.ArgumentParser) -> None:
+    """Adds the `--metrics` flag."""
+    option(
+        parser,
+        "--metrics",
+        metavar="ADDRESS",
+        help=(
+            "serve Prometheus metrics at this address: 9464, or 0.0.0.0:9464 to allow other "
+            "machines"
+        ),
+    )
+
+
+def _serve_metrics(address: str | None, worker: Worker) -> None:
+    """Starts serving the worker's metrics, if an address is given."""
+    if not address:
+        return
+    serve_metrics = extend.hook("metrics.serve")
+    try:
+        serve_metrics(address, worker)
+    except (ValueError, OSError) as error:
+        raise UsageError(f"metrics cannot be served at --metrics {address}: {error}") from None
+
+
+def _add_price_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the flags that declare a worker's price, for `quorate report --cost`."""
+    option(
+        parser,
+        "--price",
+        help="the hourly price of the whole worker, e.g. 0.12/h; jobs are charged by slot",
+    )
+    option(
+        parser,
+        "--regular-price",
+        help="the price without the --preemptible or --off-peak discount, to report savings",
+    )
+    option(
+        parser,
+        "--off-peak",
+        help=(
+            "the local hours in which the discounted --price applies, e.g. 22:00-06:00; "
+            "--regular-price applies otherwise"
+        ),
+    )
+    option(
+        parser,
+        "--preemptible",
+        action="store_true",
+        help="the machine may be reclaimed at any time, like a spot instance",
+    )
+
+
+def _price_arguments(args: argparse.Namespace) -> dict[str, Any]:
+    """Returns the price flags as keyword arguments for `Worker`."""
+    return {name: getattr(args, name) for name in PRICE_OPTIONS}

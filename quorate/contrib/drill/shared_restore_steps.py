@@ -9,8 +9,8 @@ from pathlib import Path
 from ...clients.client import Client
 from . import criteria, drill_job_helpers
 from . import job_comparison as compare
-from . import restored_count_checks as books
 from .base import Script
+from .criteria import Criterion
 from .drill_context import Scene
 from .drill_job_helpers import Counts, Jobs
 from .restored_cluster import Region, newest_backup, offline
@@ -139,7 +139,7 @@ class Restoring(Script):
             found = compare.restore_differences(looked, self.later, self.restored)
             judge(criteria.no_differences(f"{name}, restored", len(looked), found))
         assert self.counts and self.later_counts and self.away_counts
-        for judged in books.judged(self.counts, self.later_counts, self.away_counts):
+        for judged in count_criteria(self.counts, self.later_counts, self.away_counts):
             judge(judged)
         schedule = await self.away.schedules.get(self.scene.queue)
         judge(criteria.holds("the drill's schedule, restored", "drill.quick", schedule.name))
@@ -160,3 +160,25 @@ class Restoring(Script):
         """Stops the restored cluster and its workers."""
         await self.leave()
         return None
+
+
+def count_criteria(before: Counts, later: Counts, restored: Counts) -> list[Criterion]:
+    """Returns the criteria for live jobs and dead letters. `before` and `later` are the live
+    cluster's counts before and after the restore point.
+
+    A backup includes the totals of submitted and ended jobs. The restored cluster is compared with
+    its own totals, so counts from different times are never compared.
+    """
+    # `astray` should be 0. If the totals were already off, the restored ones are off by as much.
+    live = restored.unended - before.astray
+    dead = restored.buried
+    return [
+        criteria.between("live jobs of the cluster, restored", live, live, restored.present),
+        # Dead letters purged between the two readings may or may not be in the backup.
+        criteria.between(
+            "dead letters of the cluster, restored",
+            dead - later.purged,
+            dead - before.purged,
+            restored.dead_letters,
+        ),
+    ]

@@ -7,10 +7,13 @@ neither the client nor the server.
 
 from __future__ import annotations
 
+import logging
 import socket
 from collections.abc import Mapping
 from contextvars import ContextVar
+from ipaddress import ip_address
 from typing import Any, NamedTuple
+from urllib.request import getproxies_environment, proxy_bypass
 
 from ..lazy_ca_loading import read_certificates
 
@@ -18,15 +21,17 @@ from ..lazy_ca_loading import read_certificates
 import aiohttp
 from aiohttp.abc import AbstractResolver
 from aiohttp.http_exceptions import ContentEncodingError
+from yarl import URL
 
 from .allowed_ip_rules import AddressRules, as_written, literal
-from .proxies import Proxies
 
 CONNECT_SECONDS = 30.0
 BODY_BYTES_MAX = 1 << 20
 
 # The addresses that were blocked for the current connection. None if it goes to a proxy.
 _REFUSED: ContextVar[list[str] | None] = ContextVar("quorate_refused", default=None)
+
+logger = logging.getLogger("quorate.wire.outgoing")
 
 
 class NotAnswered(Exception):
@@ -215,6 +220,39 @@ def _redirects() -> aiohttp.TraceConfig:
     trace = aiohttp.TraceConfig()
     trace.on_request_redirect.append(refuse)
     return trace
+
+
+class Proxies:
+    """Chooses a proxy from HTTP_PROXY, HTTPS_PROXY and NO_PROXY, in upper or lower case.
+    Loopback addresses never use a proxy."""
+
+    def __init__(self) -> None:
+        self._by_scheme: dict[str, URL] = {}
+        for scheme, text in getproxies_environment().items():
+            if scheme not in ("http", "https"):
+                continue
+            proxy = URL(text if "://" in text else f"http://{text}")
+            if proxy.scheme in ("http", "https") and proxy.host:
+                self._by_scheme[scheme] = proxy
+            else:
+                logger.warning(
+                    "%s_PROXY is ignored: it has to look like http://proxy:3128", scheme.upper()
+                )
+
+    def of(self, url: URL) -> URL | None:
+        """Returns the proxy for `url`, or None for a direct connection."""
+        proxy = self._by_scheme.get(url.scheme)
+        host = url.host or ""
+        if proxy is None or _is_loopback(host) or proxy_bypass(f"{host}:{url.port}"):
+            return None
+        return proxy
+
+
+def _is_loopback(host: str) -> bool:
+    if host == "localhost" or host.endswith(".localhost"):
+        return True
+    address = literal(host)
+    return address is not None and ip_address(address).is_loopback
 
 
 __all__ = ["AddressRules", "Answer", "NotAllowed", "NotAnswered", "NotReadable", "Outgoing"]
