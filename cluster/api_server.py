@@ -54,6 +54,7 @@ class Serving:
         first_key = _key_in(settings.access_key_file, NAME)
         recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY)
         app = build_app(self._services)
+        app[GUARD].unapplied.first_key = first_key
         app[GUARD].unapplied.recovery_key = recovery_key
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=settings.drain_seconds)
         await self._runner.setup()

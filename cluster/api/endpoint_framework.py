@@ -8,7 +8,9 @@ A handler gets a decoded `Call`. It returns a struct, raw JSON bytes or its own 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from importlib import import_module
@@ -21,17 +23,27 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import fields
 
+from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
-from cluster.actors.services_for_api import Services
+from cluster.actors.services_for_api import (
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    Services,
+)
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import own
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, UnconfirmedChangeError, refusal
 from cluster.api.http.consistency import of_leader
 from cluster.api.http.idempotency import Answers
 from cluster.api.http.query_decoding import check_places, decode_query
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
+from cluster.machine.audit.trail import NoteAct
+from cluster.machine.command_results import Rejected
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
+
+log = logging.getLogger("quorate.access")
 
 B = TypeVar("B")
 Q = TypeVar("Q")
@@ -59,6 +71,9 @@ BODY_BYTES_MAX = 2 << 20
 # A follower forwards an oversized request without its body, and names the body's size here.
 DROPPED_BYTES_HEADER = "X-Quorate-Dropped-Bytes"
 LARGE_UNKNOWN = 1 << 20  # the assumed size of a body without Content-Length
+AUDIT_TARGET_MAX = 200
+AUDIT_SECONDS = 5.0  # The longest time that a response waits for the audit entry of its outcome.
+AUDIT_POLL_SECONDS = 0.02
 
 
 class Query(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -372,6 +387,12 @@ class Served:
             else endpoint.query()
         )
         call = Call(self._services, request, raw, body, query)
+        if endpoint.need.noted and SIGNER.get():
+            return await _audited(call, endpoint.need, self._answer)
+        return await self._answer(call)
+
+    async def _answer(self, call: Call[Any, Any]) -> web.StreamResponse:
+        endpoint = self.endpoint
         if endpoint.by_leader:
             call.proof = LeadershipProof(self._services.raft, self._services.proposer)
             handler: Callable[[Any], Awaitable[Any]] = (
@@ -412,6 +433,54 @@ class Served:
         if not self.fits(size):
             message = f"the body of this request may have {self._body_bytes_max} bytes at most"
             raise ProblemError("payload_too_large", message)
+
+
+async def _audited(
+    call: Call[Any, Any], need: Need, run: Callable[[Call[Any, Any]], Awaitable[T]]
+) -> T:
+    """Runs an operation that is not a command of the state machine, and records it in the audit
+    log. The operation and its entry cannot be committed together. One entry therefore records the
+    request, so that a crash cannot hide a change, and a second entry records the outcome."""
+    services, request, action = call.services, call.request, need.noted
+    asked = (await request.read()).decode(errors="replace")  # `call.raw` may contain secrets.
+    target = " ".join([*request.match_info.values(), asked])[:AUDIT_TARGET_MAX]
+    entry = partial(NoteAct, SIGNER.get(), target=target)
+    was_leader = services.raft.is_leader  # A leader whose lease has expired cannot write.
+    if was_leader:
+        first = entry(action if need.ends_leadership else f"{action} (requested)")
+        if isinstance(result := await services.proposer.propose(first), Rejected):
+            raise refusal(result, about=first)
+    try:
+        answer = await run(call)
+    except UnconfirmedChangeError:
+        await _record_outcome(services, entry(f"{action} (unconfirmed)"))
+        raise
+    except ProblemError as problem:
+        if was_leader and services.raft.is_leader and problem.code != "outcome_unknown":
+            await _record_outcome(services, entry(f"{action} (refused)"))
+        raise
+    if not need.ends_leadership:
+        await _record_outcome(services, entry(action))
+    return answer
+
+
+async def _record_outcome(services: Services, entry: NoteAct) -> None:
+    """Writes an audit entry for an operation that has ended. A failure is only logged, because it
+    must not change the operation's response."""
+    raft, result = services.raft, None
+    with suppress(TimeoutError, NotLeader, OutcomeUnknown, Overloaded):
+        async with asyncio.timeout(AUDIT_SECONDS):
+            # After an expired lease was lifted, the node needs one round of consensus to lead.
+            while raft.leader_id == raft.node_id and not raft.is_leader:  # noqa: ASYNC110
+                await asyncio.sleep(AUDIT_POLL_SECONDS)
+            result = await services.proposer.propose(entry)
+    if result is None or isinstance(result, Rejected):
+        log.warning(
+            "the entry '%s' by %s may be missing from the audit log, because this node could not "
+            "commit it",
+            entry.action,
+            entry.by,
+        )
 
 
 def respond(answer: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:

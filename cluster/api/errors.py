@@ -244,6 +244,10 @@ class ProblemError(Exception):
         return kind.status, headers, _encode(problem)
 
 
+class UnconfirmedChangeError(ProblemError):
+    """The leader has made the change, but other members that need it have not confirmed it."""
+
+
 def refusal(rejected: Rejected, pointer: str | None = None, about: object = None) -> ProblemError:
     """Converts a state machine rejection to a ProblemError. If `about` is a command or a table, the
     wording of its resource type is used."""

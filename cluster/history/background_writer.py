@@ -72,6 +72,7 @@ class History:
         self._writer_store = Store.repaired(path, clock.now_ms())
         standing = self._writer_store.standing()
         self._index_at_open = standing.index_last
+        self.was_used = standing.index_last > 0  # The file has data from before this start.
         self._index_written = self._index_at_open
         self._index_added = 0
         self._missing = MissingHistory(standing)

@@ -64,17 +64,25 @@ async def _view_of(client: Client, url: str, timeout_seconds: float) -> View | Q
             return error
 
 
-async def node_views(client: Client, is_wanted: Callable[[View], object] = bool) -> dict[str, View]:
+async def node_views(
+    client: Client,
+    is_wanted: Callable[[View], object] = bool,
+    refusals: dict[str, QuorateError] | None = None,
+) -> dict[str, View]:
     """Returns the status of every node that answers. If the wanted one is not among them, it asks
-    again with a longer timeout."""
+    again with a longer timeout. The error responses of the other nodes are put into `refusals`."""
+    refusals = {} if refusals is None else refusals
     with suppress(Unavailable):
-        views = await _probe(client, PROBE_SECONDS[0])
+        views = await _probe(client, PROBE_SECONDS[0], refusals)
         if any(map(is_wanted, views.values())):
             return views
-    return await _probe(client, PROBE_SECONDS[1])
+    refusals.clear()
+    return await _probe(client, PROBE_SECONDS[1], refusals)
 
 
-async def _probe(client: Client, timeout_seconds: float) -> dict[str, View]:
+async def _probe(
+    client: Client, timeout_seconds: float, refusals: dict[str, QuorateError]
+) -> dict[str, View]:
     """Asks the client's nodes, and then all members that they name, for their status."""
     found: dict[str, View | QuorateError] = {}
     urls: Iterable[str] = client.transport.nodes
@@ -84,13 +92,21 @@ async def _probe(client: Client, timeout_seconds: float) -> dict[str, View]:
         members = [m for view in answers if isinstance(view, dict) for m in view["members"]]
         urls = [member["http"] for member in members if member["http"]]
     views = {url: view for url, view in found.items() if isinstance(view, dict)}
-    if not views:
-        errors = [error for error in found.values() if isinstance(error, QuorateError)]
-        refusal = next((error for error in errors if not isinstance(error, Unavailable)), None)
-        raise refusal or Unavailable(
-            f"none of {', '.join(found)} answers: give a node of the standby in --nodes"
-        )
-    return views
+    errors = {url: error for url, error in found.items() if isinstance(error, QuorateError)}
+    refusals |= {url: error for url, error in errors.items() if error.status}
+    if views:
+        return views
+    if final := next((each for each in errors.values() if not isinstance(each, Unavailable)), None):
+        raise final
+    if refusals:
+        first = next(iter(refusals.values()))
+        message = f"no node reports its status{_reasons(refusals)}"
+        raise Unavailable(message, code=first.code, status=first.status)
+    raise Unavailable(f"none of {', '.join(found)} answers: give a node of the standby in --nodes")
+
+
+def _reasons(refusals: dict[str, QuorateError]) -> str:
+    return "".join(f". {url} refused: {error}" for url, error in refusals.items())
 
 
 def _own_region(view: View) -> str | None:
@@ -110,13 +126,14 @@ def _lease_seconds(view: View) -> float:
 async def fail_over(client: Client, region: str, *, force: bool = False) -> View:
     """Makes the standby in `region` the primary, and returns the node's description of the loss.
     Raises Conflict if that would be unsafe."""
-    views = await node_views(client, lambda view: _own_region(view) == region)
+    refusals: dict[str, QuorateError] = {}
+    views = await node_views(client, lambda view: _own_region(view) == region, refusals)
     standby = {url: view for url, view in views.items() if _own_region(view) == region}
     if not standby:
         known = sorted({m.get("region") or "" for v in views.values() for m in v["members"]} - {""})
         raise Conflict(
             f"no node of the region {region!r} answers; the members' regions are: "
-            f"{', '.join(known) or 'none'}"
+            f"{', '.join(known) or 'none'}{_reasons(refusals)}"
         )
     url, view = max(standby.items(), key=lambda pair: _progress(pair[1]))
     lease_seconds = _lease_seconds(view)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,8 @@ from cluster.consensus.read_only_views import connected_peers, hears_leader
 from cluster.consensus.regions import failover, lease
 from cluster.machine import views
 from quorate import Client
+from quorate.clients.resources.debug import ASKED
+from quorate.errors import Conflict, Unavailable
 from quorate.node import Node, Settings
 from quorate.testing import free_port
 
@@ -37,7 +40,9 @@ LOCAL_ROUTES = (
     ("POST", "/v1/cluster/lease", {"seconds": 0}),
     FAILOVER,
 )
-STATUS, METRICS, STALE_READ = LOCAL_ROUTES[:3]
+STATUS, METRICS, STALE_READ, DEBUG = LOCAL_ROUTES[:4]
+BUNDLE_ROUTES = [("GET", path) for name, path in ASKED.items() if name != "ready.json"]
+FILE_KEY = f"qrt_0_{'5e' * 32}"
 
 
 @pytest.fixture
@@ -172,6 +177,8 @@ async def test_a_member_that_missed_the_keys_learns_of_them_from_another(
     assert await early == 503
     assert await statuses(behind) == {503}
     async with Client(behind.settings.http, key=admin) as client:
+        with pytest.raises(Unavailable, match="Send the request to another member"):
+            await client.fail_over("us")
         client.transport.nodes.append(f"http://{ahead.settings.http}")
         assert (await client.fail_over("us"))["failover"]["generation"] == 1
 
@@ -191,6 +198,19 @@ async def test_a_node_that_receives_no_entries_asks_the_leader(
         assert await status(standby, route) == (503 if has_keys else 200)
 
 
+async def test_a_failover_reports_the_refusal_of_the_only_node_of_the_region(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(unapplied_keys, "ANSWERS_KEPT_SECONDS", -1)
+    monkeypatch.setattr(consistency, "CONFIRM_MS", 1)
+    primary, standby = await site.start("eu"), await site.start("us")
+    monkeypatch.setattr(standby.raft.consensus._core.acceptor, "space", FullDisk())
+    await init(site)
+    await until(lambda: standby.raft.commit_index >= primary.raft.applied_index)
+    with pytest.raises(Conflict, match=f"{standby.settings.http} refused: .*has not received them"):
+        await site.client.fail_over("us")
+
+
 class FullDisk:
     """Makes a follower treat every append as a heartbeat."""
 
@@ -200,19 +220,86 @@ class FullDisk:
         """Leaves the leader uninformed, so that it keeps sending."""
 
 
-async def test_a_node_with_an_empty_log_serves_no_data(site: Site) -> None:
-    first = await site.start("")
-
-    def settings(name: str, **more: Any) -> Settings:
-        http, raft = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
-        return Settings(http=http, listen=raft, data=site.folder / name, fsync=False, **more)
-
-    joining = await site.run(settings("joining", join=True, peers=(first.settings.advertise,)))
-    assert await statuses(joining) == {503}
-    assert await status(joining, ("GET", "/livez")) == 200
-    with socket.socket() as absent:  # A peer that refuses connections.
+@pytest.fixture
+def absent_peer() -> Iterator[str]:
+    """The address of a peer that refuses connections."""
+    with socket.socket() as absent:
         absent.bind(("127.0.0.1", 0))
-        wiped = await site.run(settings("wiped", peers=(f"127.0.0.1:{absent.getsockname()[1]}",)))
-        served = [route for route in LOCAL_ROUTES if await status(wiped, route) != 503]
-        await wiped.stop()
-    assert served == [STATUS, METRICS]
+        yield f"127.0.0.1:{absent.getsockname()[1]}"
+
+
+async def start_empty(site: Site, peer: str, **more: Any) -> Node:
+    http, raft = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+    data = site.folder / "empty"
+    if not site.nodes:
+        site.client = Client(http)  # The fixture closes it.
+    return await site.run(
+        Settings(http=http, listen=raft, data=data, fsync=False, peers=(peer,), **more)
+    )
+
+
+@pytest.mark.parametrize("join", [False, True])
+async def test_a_node_with_an_empty_log_serves_diagnostics_and_stale_reads(
+    site: Site, absent_peer: str, join: bool
+) -> None:
+    peer = (await site.start("")).settings.advertise if join else absent_peer
+    node = await start_empty(site, peer, join=join)
+    served = [route for route in LOCAL_ROUTES if await status(node, route) != 503]
+    assert served == [STATUS, METRICS, STALE_READ, DEBUG]
+    assert {await status(node, route) for route in BUNDLE_ROUTES} == {200}
+
+
+async def test_a_joining_node_serves_nothing_once_a_member_reports_keys(site: Site) -> None:
+    first = await site.start("")
+    await init(site)
+    node = await start_empty(site, first.settings.advertise, join=True)
+    await until(lambda: connected_peers(node.raft.consensus))
+    assert await statuses(node) == {503}
+    assert await status(node, ("GET", "/livez")) == 200
+
+
+async def test_a_node_that_kept_only_its_history_serves_no_jobs(
+    site: Site, absent_peer: str
+) -> None:
+    node = await site.start("")
+    await (await site.client.submit("t")).cancel()
+    await node.stop()
+    (site.folder / "empty").mkdir()
+    for file in node.settings.data.glob("history.sqlite*"):
+        shutil.copy(file, site.folder / "empty")
+    node = await start_empty(site, absent_peer)
+    assert await status(node, STATUS) == 200
+    assert await status(node, STALE_READ) == 503
+
+
+async def test_the_key_from_the_file_opens_the_diagnostics_of_an_empty_node(
+    site: Site, absent_peer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consistency, "CONFIRM_MS", 1)
+    file = site.folder / "first.key"
+    file.write_text(FILE_KEY)
+    node = await start_empty(site, absent_peer, access_key_file=file)
+    assert {await status(node, route, FILE_KEY) for route in BUNDLE_ROUTES} == {200}
+    served = [route for route in LOCAL_ROUTES if await status(node, route, FILE_KEY) != 503]
+    assert served == [STATUS, METRICS, DEBUG]
+    assert await statuses(node) == {401}
+    async with Client(node.settings.http, key=f"qrt_0_{'7a' * 32}", retry_seconds=0) as client:
+        with pytest.raises(Unavailable, match="cannot check this API key") as refused:
+            await client.cluster()
+    assert "consistency=stale" not in str(refused.value)
+
+
+async def test_the_key_from_the_file_is_ignored_once_the_log_has_other_keys(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consistency, "CONFIRM_MS", 1)
+    primary, standby = await site.start("eu"), await site.start("us")
+    admin = await init(site)
+    await stop_in_step(primary, standby)
+    await primary.stop()
+    file = site.folder / "first.key"
+    file.write_text(FILE_KEY)
+    standby = await restart_without_commit_index(site, standby, access_key_file=file)
+    for route in (STATUS, METRICS, DEBUG):
+        assert await status(standby, route, FILE_KEY) == 503
+        assert await status(standby, route, admin) == 200

@@ -470,8 +470,28 @@ async def test_a_failover_a_switchover_and_the_lifting_of_an_expired_lease_are_a
     assert (await site.command("lease", "off"))[0] == 0
     (entry,) = audited(second, "fail over")
     assert entry.by and entry.target.startswith("to eu: generation 1, after log entry")
+    assert json.loads(audited(second, "switch over (requested)")[0].target) == {"to": "us"}
     assert json.loads(audited(second, "switch over")[0].target) == {"to": "us"}
     assert json.loads(audited(second, "set standby lease")[0].target) == {"seconds": 0}
+
+
+async def test_a_lease_that_the_standby_does_not_confirm_is_not_audited_as_refused(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    primary, _ = await site.start("eu"), await site.start("us")
+    await site.require_keys(monkeypatch)
+    consensus = primary.raft.consensus
+    monkeypatch.setattr(regions_of(consensus).placement, "is_healthy", lambda member: True)
+    set_lease = consensus.set_lease
+
+    async def set_without_confirmation(lease_ms: int, timeout_ms: int) -> None:
+        await set_lease(lease_ms, 30_000)
+        raise MembershipError("change_pending", "the standby did not confirm the lease")
+
+    monkeypatch.setattr(consensus, "set_lease", set_without_confirmation)
+    assert (await site.command("lease", "77s"))[0] == 1
+    await until(lambda: audited(primary, "set standby lease (unconfirmed)"))
+    assert not audited(primary, "set standby lease (refused)")
 
 
 async def test_setting_the_lease_waits_until_the_standby_has_it(

@@ -31,11 +31,9 @@ from cluster.api.endpoint_framework import Endpoint, Served
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm
 from cluster.api.http.forwarding import SESSION
-from cluster.api.jobs.write_route_helpers import propose
 from cluster.consensus.read_only_views import is_current
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.audit.trail import NoteAct
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 
@@ -44,7 +42,6 @@ log = logging.getLogger("quorate.access")
 FREE_GUESSES = 3  # A few typing errors are not treated as guessing.
 PAUSE_FIRST_S, PAUSE_MAX_S = 0.25, 4.0
 FORGOTTEN_S = 300.0
-TARGET_MAX = 200
 ID_DIGITS = 18
 GUESSERS_MAX = 10_000
 # The most requests with wrong keys that are delayed at one time. Further requests are refused
@@ -108,7 +105,9 @@ class Guard:
         keyring = self._keyring
         if not self._services.raft.is_leader and _is_checked_only_here(served, request):
             keyring = request[LOCAL_KEYRING] = await self._latest_keys(request, served.endpoint)
-            handler = handler if keyring.is_on else _until_keys_are_on(keyring, served, handler)
+            if not keyring.is_on:
+                handler = _until_keys_are_on(keyring, served, handler)
+                handler = self._checked_afterwards(served.endpoint, handler)
         if not keyring.is_on or not isinstance(served, Served):
             WHO.set(ANYBODY)  # Requests on one connection share a context.
             SIGNER.set("")
@@ -131,10 +130,6 @@ class Guard:
         # A worker's actions are recorded in its jobs, so they are not audited.
         is_work = need.rights == ("work",) or ("work" in need.rights and who.role == "worker")
         SIGNER.set("" if is_work else who.signature)
-        if need.noted and self._services.raft.is_leader:
-            asked = (await request.read()).decode(errors="replace")
-            target = " ".join([*request.match_info.values(), asked])[:TARGET_MAX]
-            await propose(self._services, NoteAct(who.signature, need.noted, target))
         if need.is_open:
             answer = await self._open(request, handler)
         elif not is_long_lived(served.endpoint):
@@ -149,13 +144,15 @@ class Guard:
     async def _latest_keys(self, request: web.Request, endpoint: Endpoint) -> Keyring:
         """Returns the keys for a request that this node answers without the leader. Raises
         not_ready if the cluster may have keys that this node has not received."""
+        if (first := self.unapplied.first_keyring(endpoint)) is not None:
+            return first
         if request.method != "POST" and is_current(self._services.raft.consensus):
             return self._keyring
         keyring = await self.unapplied.keyring()
         if keyring.is_on or endpoint.need.is_open:
             return keyring
         try:
-            await self.unapplied.require_known_off(request.app[SESSION], endpoint.path)
+            await self.unapplied.require_known_off(request.app[SESSION], endpoint)
         except ProblemError:
             if credential_in(request.headers) and self._services.raft.leader_id is not None:
                 with suppress(ProblemError):
@@ -164,6 +161,22 @@ class Guard:
                 raise
             return keyring
         return await self.unapplied.keyring()  # More entries may have arrived meanwhile.
+
+    def _checked_afterwards(self, endpoint: Endpoint, handler: Handler) -> Handler:
+        """Withholds a response that an empty node began without a key, if the node has meanwhile
+        received data that may need one."""
+        if endpoint.need.is_open or not self.unapplied.holds_nothing():
+            return handler
+
+        async def checked(request: web.Request) -> web.StreamResponse:
+            answer = await handler(request)
+            if self.unapplied.holds_nothing() or answer.prepared:
+                return answer
+            if (await self._latest_keys(request, endpoint)).is_on:
+                raise keys_changed()
+            return answer
+
+        return checked
 
     async def check_again(self, request: web.Request) -> None:
         """Checks a request's key again, after this node has caught up or become the leader while
@@ -207,7 +220,7 @@ class Guard:
                 await self._guesses.met(request.remote or "")
             return STRANGER
         if who is None:
-            await confirm(self._services)  # The key may be newer than this node's state.
+            await self._catch_up_with_keys()
             who = self._keyring.find(credential, or_ended=need.finishes)
         if who is None and (cells := self._services.cells) and (problem := cells.unready()):
             raise problem  # The key may be newer than this cell's copy of the keys.
@@ -223,6 +236,21 @@ class Guard:
                 signs_on=len(access_views.sign_ons(self._services.raft.state)) > 0,
             )
         return who
+
+    async def _catch_up_with_keys(self) -> None:
+        """Waits for the latest keys, because an unknown key may be newer than this node's state.
+        Raises ProblemError if the node cannot catch up."""
+        advice = "Check the key, ask another member, or try again when the cluster has a leader"
+        if self.unapplied.first_key is not None and self.unapplied.holds_nothing():
+            advice = (
+                "Until this node has received the cluster's keys, it accepts only the key in its "
+                "access_key_file, and only for its status, /metrics and /v1/debug"
+            )
+        await confirm(
+            self._services,
+            "this node cannot check this API key, because it does not know the key and cannot "
+            f"fetch the latest keys: {{error}}. Nothing was applied. {advice}",
+        )
 
     def _reports_old(self, request: web.Request) -> bool:
         """Whether the request concerns a job that was assigned before the grace period ended. A

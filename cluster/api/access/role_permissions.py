@@ -41,6 +41,8 @@ class Need(NamedTuple):
     tells_who: bool = False  # The route is open, and its response reveals whose key was sent.
     # The action's name in the audit log, for actions that are not commands of the state machine.
     noted: str = ""
+    # After a success, this node cannot write to the audit log. The first entry then stands for it.
+    ends_leadership: bool = False
 
     @property
     def is_open(self) -> bool:

@@ -11,12 +11,17 @@ uses these sources, in this order:
 2. If the whole log shows no keys, but the log may be incomplete: the other members. The node does
    not answer if one of them requires keys, or if it has no way to tell.
 
+A node that holds no data has nothing to protect, and an operator must be able to see why it has
+none. It serves its diagnostics and stale reads unless a member requires keys. If it has an
+`access_key_file`, it serves its diagnostics to the key in that file.
+
 Nothing here runs on the leader, and a follower that is up to date skips it for reads.
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, SupportsBytes
 
@@ -24,7 +29,8 @@ import aiohttp
 import msgspec
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import Keyring
+from cluster.api.access.principals import SECRET_BYTES, Keyring
+from cluster.api.endpoint_framework import Endpoint
 from cluster.api.errors import ProblemError
 from cluster.consensus import read_only_views as log_views
 from cluster.consensus_settings import api_url
@@ -51,9 +57,12 @@ TAGS = frozenset(each.__struct_config__.tag for each in (*COMMANDS, Signed))
 INLINE_BYTES_MAX = 256 << 10  # A longer part of the log is searched in a thread.
 ASK_SECONDS = 2.0
 ANSWERS_KEPT_SECONDS = 1.0  # Requests without a key must not multiply the traffic between nodes.
-# The first node of a new cluster cannot be told from a wiped one. An operator needs these routes to
-# see why no cluster forms, and a node with an empty log has only its own settings to show in them.
-SERVED_WITH_EMPTY_LOG = ("/v1/cluster", "/metrics")
+# A node with an empty log has only its own settings to show in these routes.
+STATUS_PATHS = ("/v1/cluster", "/metrics")
+# The routes that show why no cluster forms. `quorate debug bundle` collects them.
+DIAGNOSTIC_PATHS = (
+    *STATUS_PATHS, "/v1/debug", "/v1/cluster/members", "/v1/cluster/clock", "/v1/stats", "/readyz",
+)  # fmt: skip
 
 
 class _Tagged(msgspec.Struct, array_like=True):
@@ -138,11 +147,24 @@ class _UntilCurrent:
         return self._provisional or self._raft.state
 
 
+class _WhileEmpty(NamedTuple):
+    """Offers a provisional state until the node has data, and the applied state afterwards."""
+
+    raft: RaftState
+    provisional: State
+
+    @property
+    def state(self) -> State:
+        return self.provisional if log_views.is_empty(self.raft.consensus) else self.raft.state
+
+
 class UnappliedKeys:
     """One node's knowledge of the keys beyond its applied state. `recovery_key` is the key from
-    `access_recovery_key_file`, for as long as the cluster has not stored it."""
+    `access_recovery_key_file`, for as long as the cluster has not stored it. `first_key` is the key
+    from `access_key_file`."""
 
     def __init__(self, services: Services, applied: Keyring) -> None:
+        self.first_key: api_keys.Key | None = None
         self.recovery_key: api_keys.Key | None = None
         self._services = services
         self._raft = services.raft
@@ -155,6 +177,20 @@ class UnappliedKeys:
         self._asking = asyncio.Lock()
         self._answers: dict[str, bool] = {}
         self._asked: tuple[frozenset[str], float] = frozenset(), 0.0  # Whom, and when.
+
+    def holds_nothing(self) -> bool:
+        """Returns whether this node's log, state and job history are all empty."""
+        return log_views.is_empty(self._raft.consensus) and not self._services.history.was_used
+
+    def first_keyring(self, endpoint: Endpoint) -> Keyring | None:
+        """Returns a keyring with only the key from `access_key_file`, if this node holds nothing
+        and the endpoint is a diagnostic one. The file is ignored once the node has any data."""
+        if self.first_key is None or not _is_diagnostic(endpoint) or not self.holds_nothing():
+            return None
+        applied = self._raft.state
+        opened = api_keys.OpenAccess(self.first_key, secrets.token_bytes(SECRET_BYTES))
+        provisional = with_changes(applied, [Change(0, applied.now_ms, opened)])
+        return self._applied.reading(_WhileEmpty(self._raft, provisional))
 
     async def keyring(self) -> Keyring:
         """Returns the keys as of the end of this node's log."""
@@ -190,7 +226,7 @@ class UnappliedKeys:
             self._searched, self._epoch = (tail.last_index, tail.last_term), epoch
             return self._changes
 
-    async def require_known_off(self, session: aiohttp.ClientSession, path: str) -> None:
+    async def require_known_off(self, session: aiohttp.ClientSession, endpoint: Endpoint) -> None:
         """Raises not_ready if the cluster may require keys although this node's log has none."""
         raft, consensus = self._raft, self._raft.consensus
         if not log_views.may_lack_entries(consensus):
@@ -205,9 +241,12 @@ class UnappliedKeys:
                 raise _not_known("it is behind, and cannot reach the leader's HTTP address")
             members = log_views.connected_peers(consensus)
         _require_all_off(await self._recent_answers(session, members))
+        # The other local routes stream, or read files that a wiped node may still have.
+        if self.holds_nothing() and (_is_diagnostic(endpoint) or not endpoint.local):
+            return
         if consensus.members().find(raft.node_id) is None:
             raise _not_known("it has not joined the cluster yet")
-        if log_views.is_empty(consensus) and path not in SERVED_WITH_EMPTY_LOG:
+        if log_views.is_empty(consensus) and endpoint.path not in STATUS_PATHS:
             raise _not_known("its log is empty and it has no leader")
 
     async def require_off_everywhere(self, session: aiohttp.ClientSession) -> None:
@@ -227,6 +266,10 @@ class UnappliedKeys:
                 self._answers = await _ask_all(session, members)
                 self._asked = frozenset(members), loop.time()
             return self._answers
+
+
+def _is_diagnostic(endpoint: Endpoint) -> bool:
+    return endpoint.method == "GET" and endpoint.path in DIAGNOSTIC_PATHS
 
 
 async def _ask_all(

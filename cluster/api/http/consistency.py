@@ -19,6 +19,10 @@ from cluster.api.errors import KINDS, ProblemError, problem_of
 from cluster.consensus import ReadError, ReadFailure
 
 LEVELS = ("stale", "leader", "linearizable")
+NO_LINEARIZABLE_READ = (
+    "a linearizable read is not possible at the moment: {error}; try again, or read with "
+    "consistency=stale"
+)
 
 T = TypeVar("T")
 
@@ -30,17 +34,15 @@ _CODES = {
 }
 
 
-async def confirm(services: Services) -> None:
+async def confirm(services: Services, message: str = NO_LINEARIZABLE_READ) -> None:
     """Wait until this node has applied all that was acknowledged before this call.
 
-    Raises no_quorum, not_ready or overloaded, at the latest after CONFIRM_MS."""
+    Raises no_quorum, not_ready or overloaded, at the latest after CONFIRM_MS. The error's text is
+    `message`, with the cause in place of `{error}`."""
     try:
         await services.raft.read_index(CONFIRM_MS)
     except ReadError as error:
-        advice = "try again, or read with consistency=stale"
-        raise _problem(
-            error, f"a linearizable read is not possible at the moment: {error}; {advice}"
-        ) from None
+        raise _problem(error, message.format(error=error)) from None
 
 
 def _problem(error: ReadError, detail: str) -> ProblemError:

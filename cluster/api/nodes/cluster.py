@@ -70,7 +70,7 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
     "POST",
     "/v1/cluster/transfer",
     "Hand leadership to another member",
-    need=Need(("operate",), noted="hand over leadership"),
+    need=Need(("operate",), noted="hand over leadership", ends_leadership=True),
     body_optional=True,
     hands_over=True,
     problems=("transfer_failed",),

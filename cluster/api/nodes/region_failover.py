@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.api.access.auth_middleware import GUARD, TARGET_MAX
+from cluster.actors.services_for_api import NotLeader, Services
+from cluster.api.access.auth_middleware import GUARD
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.access.role_permissions import ADMIN, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.errors import ProblemError, outcome_unknown
+from cluster.api.errors import ProblemError, UnconfirmedChangeError, outcome_unknown
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.members import CHANGE_MS, failover_view, regions_view
 from cluster.consensus import MembershipError
-from cluster.consensus.members.change_request import RETRY_S
 from cluster.consensus.regions.region_coordinator import NO_REGIONS
-from cluster.machine.audit.trail import NoteAct
 from quorate.wire.cluster import (
     LEASE_SECONDS_MIN,
     FailoverAnswer,
@@ -32,8 +28,6 @@ from quorate.wire.cluster import (
 log = logging.getLogger("quorate.regions")
 
 routes = Routes("cluster")
-
-SET_LEASE = "set standby lease"
 
 
 def _regions(services: Services) -> RegionsView:
@@ -117,7 +111,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     "POST",
     "/v1/cluster/lease",
     "Set the standby lease, or lift it",
-    need=Need(("admin",), noted=SET_LEASE),
+    need=Need(("admin",), noted="set standby lease"),
     local=True,  # A leader whose lease has expired takes no forwarded requests.
     problems=("region_refused", "change_pending", "no_quorum"),
 )
@@ -129,29 +123,13 @@ async def set_lease(call: Call[LeaseRequest, Query]) -> RegionsView:
     if 0 < seconds < LEASE_SECONDS_MIN:
         text = f"a lease must last at least {LEASE_SECONDS_MIN:g} seconds; 0 lifts it"
         raise ProblemError("validation", text, pointer="/seconds")
-    _regions(services)
-    was_stopped = not services.raft.is_leader
+    before, lease_ms = _regions(services).lease_seconds, round(seconds * 1000)
     try:
-        await services.raft.consensus.set_lease(round(seconds * 1000), CHANGE_MS)
+        await services.raft.consensus.set_lease(lease_ms, CHANGE_MS)
     except MembershipError as error:
+        after = _regions(services).lease_seconds
+        if error.code == "change_pending" and before != after == lease_ms / 1000:
+            raise UnconfirmedChangeError(error.code, str(error)) from None
         raise _problem(services, error) from None
     log.warning("%s has set the standby lease to %g s", SIGNER.get() or "an operator", seconds)
-    if was_stopped and (by := SIGNER.get()):
-        await _audit_late(services, NoteAct(by, SET_LEASE, call.raw.decode()[:TARGET_MAX]))
     return _regions(services)
-
-
-async def _audit_late(services: Services, act: NoteAct) -> None:
-    """Record a request that the middleware could not, because the expired lease had stopped all
-    writes. The request has succeeded, so a failure here is only logged."""
-    try:
-        async with asyncio.timeout(CHANGE_MS / 1000):
-            while not services.raft.is_leader:  # noqa: ASYNC110  (for one round of consensus)
-                await asyncio.sleep(RETRY_S)
-            await propose(services, act)
-    except (TimeoutError, NotLeader, OutcomeUnknown, Overloaded, ProblemError) as error:
-        log.warning(
-            "the standby lease was changed, but the change could not be written to the audit "
-            "trail: %r",
-            error,
-        )

@@ -13,7 +13,8 @@ from cluster.api.access.principals import Keyring, new_secret
 from cluster.api.access.unapplied_keys import changes_in, with_changes
 from cluster.api.http.forwarding import Forwarding
 from cluster.api.nodes import raft_log_streaming
-from cluster.machine import cells
+from cluster.consensus import read_only_views
+from cluster.machine import cells, views
 from cluster.machine.access.api_keys import AddKey, EndGrace, Key, OpenAccess
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import encode_entry
@@ -112,3 +113,18 @@ async def test_a_cell_has_the_unapplied_keys_that_it_copied_from_home(api: Api) 
     assert who is not None and who.role == "admin" and not who.is_foreign
     assert not keyring.guest().rights
     assert cells.identity(api.node.raft.state) is None
+
+
+async def test_a_read_that_began_on_an_empty_node_is_withheld_if_the_keys_arrive_meanwhile(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def render_late() -> bytes:
+        apply_init(api)
+        return b"data"
+
+    api.node.follow(None)
+    monkeypatch.setattr(
+        read_only_views, "is_empty", lambda _: not views.opening(api.node.raft.state)
+    )
+    monkeypatch.setattr(api.node.services.metrics, "rendered", render_late)
+    assert (await api("GET", "/metrics")).code == "not_ready"

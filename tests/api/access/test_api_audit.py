@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
 from api_fakes import Api
 
+from cluster.consensus import MembershipError
 from quorate.clients.resources.access import AuditEntry
 from quorate.clients.resources.audit_verification import faults
 
@@ -55,10 +57,33 @@ async def test_changes_are_written_down_with_who_made_them(api: Api) -> None:
         (who, "change", f"jobs {job['id']}"),
         (who, "cancel", f"jobs {job['id']}"),
         (who, "hand over leadership", '{"to":"nobody"}'),
+        (who, "hand over leadership (refused)", '{"to":"nobody"}'),
     ]
     assert b"paused_ms" in bytes(found[1].before) and bytes(found[1].after) == b"null"
     assert b"secret" not in bytes(found[2].after)
     assert faults(found) == []
+
+
+async def test_an_operation_outside_the_state_machine_is_recorded_with_its_outcome(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = await opened(api)
+
+    async def actions(path: str, body: Any, status: int) -> list[str]:
+        known = len(await trail(api, admin))
+        assert (await api("POST", f"/v1/cluster/{path}", body, **admin)).status == status
+        return [entry.action for entry in (await trail(api, admin))[known:]]
+
+    assert await actions("clock/accept", None, 200) == ["accept clock (requested)", "accept clock"]
+    for path, body, action in (
+        ("switchover", {"to": "us"}, "switch over"),
+        ("lease", {"seconds": 77}, "set standby lease"),
+    ):
+        assert await actions(path, body, 409) == [f"{action} (requested)", f"{action} (refused)"]
+    assert await actions("members", {"unknown": 1}, 422) == []
+    lost = MembershipError("unknown", "the change was not committed in time")
+    monkeypatch.setattr(api.node.raft, "add_member", AsyncMock(side_effect=lost))
+    assert await actions("members", {"id": "127.0.0.1:1"}, 504) == ["add member (requested)"]
 
 
 async def test_what_workers_do_and_what_strangers_try_is_no_part_of_it(api: Api) -> None:
