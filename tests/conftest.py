@@ -8,7 +8,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -24,6 +24,7 @@ from quorate.clients.sync import LoopThread
 from tests.clock_jumps import pytest_runtest_protocol
 from tests.databases import mariadb, mariadb_server, postgresql, postgresql_server
 from tests.e2e.forked_programs import forked
+from tests.stopped_clock import StoppedClock, clock_without_pauses
 
 # A hook of pytest's, and fixtures for all tests, which it finds here.
 __all__ = [
@@ -129,6 +130,13 @@ def without_django(request: pytest.FixtureRequest) -> Iterator[None]:
         return
     with patch("quorate.utils.django_connections.are_used", lambda: False):
         yield
+
+
+@pytest.fixture
+async def no_pauses() -> AsyncIterator[StoppedClock]:
+    """For a test in which a short timeout also applies to a party that must not run into it."""
+    with clock_without_pauses() as clock:
+        yield clock
 
 
 @pytest.fixture

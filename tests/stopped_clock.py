@@ -28,6 +28,7 @@ from cluster.consensus import pysyncobj_patches
 
 CLOCKS = ("monotonic", "perf_counter", "time")
 STUCK_S = 2.0
+STEP_S = 0.004
 
 T = TypeVar("T")
 
@@ -94,4 +95,26 @@ def stopped_clock() -> Iterator[StoppedClock]:
         surroundings = pysyncobj_patches.RealTimeAndRandomness()
         surroundings.monotonic = time.monotonic  # type: ignore[method-assign]
         stack.callback(pysyncobj_patches.surround, pysyncobj_patches.surround(surroundings))
+        yield clock
+
+
+@contextmanager
+def clock_without_pauses() -> Iterator[StoppedClock]:
+    """Lets time pass only while the running loop has nothing to do, and by about `STEP_S` at most
+    in each turn. A garbage collection or a busy host then cannot make a healthy party miss a short
+    timeout. A party that really is silent still runs into the timeout.
+
+    No time passes while code blocks the loop, unless that code calls `forward`.
+    """
+    selector = asyncio.get_running_loop()._selector  # type: ignore[attr-defined]
+    select, real_time = selector.select, time.monotonic
+
+    def wait(timeout: float | None) -> Any:
+        step_s, began_s = STEP_S if timeout is None else min(timeout, STEP_S), real_time()
+        events = select(step_s)
+        # The selector rounds its timeout up to whole milliseconds, and wakes up a little late.
+        clock.forward(min(real_time() - began_s, step_s + 0.002) if step_s else 0)
+        return events
+
+    with stopped_clock() as clock, patch.object(selector, "select", wait):
         yield clock

@@ -70,6 +70,7 @@ async def test_a_node_that_is_asked_to_stop_has_no_failure(tmp_path: Path) -> No
         await node.ready()
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_restart_costs_no_worker_its_jobs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -119,7 +119,10 @@ def warnings_of(node: Node) -> str:
 
 @pytest.fixture
 async def site(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    no_pauses: object,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
 ) -> AsyncIterator[Site]:
     monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
     monkeypatch.setattr(failover, "DOUBT_S", 1.2)

@@ -75,6 +75,7 @@ def test_what_is_no_key_is_refused_before_anything_is_asked(
         Credentials()
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_the_key_is_shown_to_nodes_and_to_nobody_they_send_it_to() -> None:
     seen: list[Any] = []
 

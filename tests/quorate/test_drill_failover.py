@@ -134,6 +134,7 @@ async def test_a_start_command_that_does_not_return_may_be_the_node(
     await until(tmp_path / "lived")
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_leader_that_does_not_come_back_is_told(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -111,6 +111,7 @@ async def test_another_worker_goes_on_where_a_lost_one_was(app: Scheduler) -> No
 
 
 @pytest.mark.parametrize("reason", ["timeout", "cancelled", "shutdown"])
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_job_knows_why_it_has_to_stop(app: Scheduler, reason: str) -> None:
     began, seen = asyncio.Event(), []
 

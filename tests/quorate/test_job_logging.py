@@ -81,6 +81,7 @@ async def test_each_failed_attempt_is_one_error_record_with_its_traceback(
 
 
 @pytest.mark.parametrize("kind", ["async", "thread"])
+@pytest.mark.usefixtures("no_pauses")
 async def test_the_record_of_a_timeout_says_where_the_function_was(
     fake: FakeCluster,
     app: Scheduler,

@@ -11,6 +11,7 @@ from quorate import Conflict, LockLost, Scheduler, SyncClient
 from quorate.testing import local_node
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_one_block_at_a_time() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=10)
@@ -42,6 +43,7 @@ async def test_one_block_at_a_time() -> None:
         await app.close()
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_plain_functions_have_locks_too() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=10)

@@ -146,6 +146,7 @@ async def test_jobs_on_the_loop_are_told_their_own_steps_only(
     assert sorted(told[2:4]) == [[], [7]]
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_measured_function_waits_for_other_jobs_and_is_stopped_in_time(
     tmp_path: Path,
 ) -> None:

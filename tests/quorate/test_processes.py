@@ -141,6 +141,7 @@ async def test_a_crash_costs_one_job_and_nobody_else(
     assert worker.running == 0
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_function_that_hangs_ends_at_its_timeout_with_its_process(
     fake: FakeCluster,
     module: ModuleType,
@@ -160,6 +161,7 @@ async def test_a_function_that_hangs_ends_at_its_timeout_with_its_process(
     assert worker.running == 0
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_job_whose_time_is_up_before_its_process_is_there_has_not_failed(
     fake: FakeCluster, module: ModuleType, start_worker: StartWorker
 ) -> None:

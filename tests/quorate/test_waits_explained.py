@@ -16,6 +16,7 @@ from quorate.errors import NotFound
 from quorate.testing import local_node
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_job_that_no_worker_knows_says_so(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +63,7 @@ async def test_a_handle_says_whether_its_job_is_new() -> None:
         assert client.handle(first.id).is_new is None
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_web_requests_learn_soon_that_the_cluster_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -19,8 +19,10 @@ from quorate.worker import WorkerAborted
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 from quorate.worker.watchdog import RENEWALS_MAX, Watchdog
+from tests.stopped_clock import StoppedClock
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_function_out_of_time_is_ended_before_its_job_is_tried_again(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -45,6 +47,7 @@ async def test_a_function_out_of_time_is_ended_before_its_job_is_tried_again(
     assert (running, overlaps, ended) == (0, 0, 2)
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_function_that_nothing_can_stop_is_told_and_given_up_late(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,6 +139,7 @@ async def test_failures_of_built_in_tasks_log_no_frames(
     assert (job["error_type"], job["log"]) == ("NonRetryable", None)
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_task_that_swallows_its_cancellation_is_reported_and_told_again(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +214,7 @@ async def test_blocking_the_loop_is_named_in_the_log(
 
 
 async def test_only_the_task_that_blocks_the_loop_is_named(
+    no_pauses: StoppedClock,
     fake: FakeCluster,
     app: Scheduler,
     monkeypatch: pytest.MonkeyPatch,
@@ -226,6 +231,7 @@ async def test_only_the_task_that_blocks_the_loop_is_named(
 
     @app.task()
     async def rude() -> None:
+        no_pauses.forward(0.3)
         time.sleep(0.3)  # noqa: ASYNC251 - the very mistake
 
     waiting, job_id = fake.add("innocent"), fake.add("rude")

@@ -51,6 +51,7 @@ def test_the_price_holds_in_its_hours(
         assert resources.labels_now(labels)["price"] == ("3600/h" if hour in cheap else "7200/h")
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_only_off_peak_hours_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker stays the same, and a job that runs while the price changes goes on."""
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)

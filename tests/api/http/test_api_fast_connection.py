@@ -241,6 +241,7 @@ async def test_a_node_that_leads_no_more_lets_the_ordinary_server_look(served: S
     assert (status, problem["code"]) == (503, "no_quorum")
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_connection_that_says_nothing_is_closed_and_one_at_work_is_not(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -149,6 +149,7 @@ async def test_requests_do_not_go_round_in_circles(pair, monkeypatch):
     assert (answer.status, answer.code) == (503, "no_quorum")
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_dead_leader_is_no_quorum_until_another_leads(pair, monkeypatch):
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.1)
     leader, follower = pair

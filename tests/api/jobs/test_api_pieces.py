@@ -68,8 +68,19 @@ async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node,
     assert (await read("p1.99999999999"))[-1] == "END"
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, node, monkeypatch):
     monkeypatch.setattr(job_event_stream, "LATE_SECONDS", 0.1)
+    cut_off, run = asyncio.Event(), job_event_stream.EventWriter.run
+
+    async def observed_run(self, view):
+        try:
+            await run(self, view)
+        finally:
+            if self.limit.expired():
+                cut_off.set()
+
+    monkeypatch.setattr(job_event_stream.EventWriter, "run", observed_run)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     path, text = f"/v1/jobs/{job_id}/events", b'"%b"' % (b"x" * 200_000)
@@ -83,6 +94,7 @@ async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, no
             raw = b""
             while b"id: p1.%d\n" % number not in raw:
                 raw = raw[-100:] + await answer.content.readany()
+    await cut_off.wait()  # Reading any earlier would save the lazy reader.
     got = await lazy.read()  # ends, though the job does not
     assert b"id: p1.1\n" in got and b"id: p1.100\n" not in got
     writer.close()

@@ -354,6 +354,7 @@ async def test_the_stream_is_no_ordinary_resource(api):
     assert (answer.status, answer.code) == (426, "upgrade_required")
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_heartbeats_flow_and_silence_ends_the_link(tmp_path):
     async with serving(tmp_path, worker_ttl_seconds=0.15) as api, linked(api) as link:
         await link.register()

@@ -100,6 +100,7 @@ async def test_d3_hundreds_of_idle_strangers_are_shed_and_own_dials_still_work()
             stranger.close()
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_whoever_does_not_finish_the_handshake_is_dropped() -> None:
     (a,) = free_addresses(1)
     mesh = make_mesh(a)

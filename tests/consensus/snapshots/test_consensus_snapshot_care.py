@@ -96,6 +96,7 @@ async def test_history_that_cannot_be_written_holds_the_log_and_then_the_node(
             await node.consensus.snapshot_now()
         await until(lambda: node.consensus.status()["disk_full"])
         node.machine.before_truncate = works  # type: ignore[method-assign]
+        monkeypatch.setattr(snapshotter_module, "HISTORY_WAIT_S", 60.0)
         await node.consensus.snapshot_now()
         await until(lambda: not node.consensus.status()["disk_full"])
         await cluster.commit(b"after")

@@ -146,6 +146,7 @@ async def test_callers_and_called_share_a_queue_that_runs_one_job(app: Scheduler
         assert await (await sum_up.submit([1, 2, 3])).result(30) == 6
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_call_that_nobody_awaits_any_more_is_cancelled(app: Scheduler) -> None:
     @app.task(max_retries=0)
     async def endless() -> None:

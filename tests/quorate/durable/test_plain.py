@@ -137,6 +137,7 @@ async def test_a_stop_reaches_a_thread_that_waits_at_once(app: Scheduler) -> Non
             assert await heard.get() == "ThreadStopped cancelled"
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None:
     """Their own, which they may not outlive, or that of the job: then what they return is kept."""
     ended = list[int]()
@@ -290,6 +291,7 @@ async def test_a_function_stays_while_a_thread_of_it_is_busy(
         assert await handle.result(60) == "today 1"
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_polling_workers_hear_of_ended_waits() -> None:
     async with local_node(worker_ttl_seconds=1) as url:
         app, waits = Scheduler(url, retry_seconds=10), asyncio.Event()
