@@ -355,8 +355,8 @@ class Core:
     def known_commit_index(self) -> int:
         """Return the highest index known to be committed, including entries that this node lacks.
         Entries that a follower defers do not count yet, so that a busy follower does not appear to
-        lag."""
-        if self._deferred_until:
+        lag. A follower that lacks committed entries, as with a full disk, really does lag."""
+        if self._deferred_until and self.acceptor.leader_commit <= self.engine.commit_index:
             return self.engine.applied_index
         return max(self.engine.commit_index, self.acceptor.leader_commit)
 

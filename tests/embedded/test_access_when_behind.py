@@ -47,7 +47,10 @@ FILE_KEY = f"qrt_0_{'5e' * 32}"
 
 @pytest.fixture
 async def site(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    no_pauses: object,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
 ) -> AsyncIterator[Site]:
     monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
     monkeypatch.setattr(failover, "HEARD_WITHIN_MS", 200)

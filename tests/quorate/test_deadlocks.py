@@ -190,6 +190,7 @@ async def test_a_job_that_calls_itself_too_often(
         assert await (await nested.submit(9)).result(60) == 9
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_time_limit_where_too_many_wait(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:

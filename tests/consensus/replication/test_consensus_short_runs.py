@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from consensus_net import Net, NetNode
@@ -135,6 +136,22 @@ def test_a_busy_follower_applies_later_and_does_not_appear_to_lag(net: Net) -> N
     net.deliver("ab")
     assert follower.applied == entries
     assert follower.core.known_commit_index() == net["a"].commit
+
+
+def test_a_follower_that_cannot_store_entries_appears_to_lag(net: Net) -> None:
+    """Otherwise it would trust its own API keys, although the missing entries may change them."""
+    follower, leader = net["b"].core, net["a"].core
+    follower.acceptor.space = Mock(is_out=True)
+    leader.announcer._later = lambda work: None
+    for entry in (b"1", b"2"):
+        leader.propose(entry, lambda outcome, result: None)
+        net["a"].disk.finish()
+        net.deliver("ab")
+        net.deliver("ac")
+        net["c"].disk.finish()
+        net.deliver("ca")
+    assert follower._deferred_until
+    assert follower.known_commit_index() == net["a"].commit - 1 > follower.engine.applied_index
 
 
 def test_a_follower_defers_only_for_a_short_time(net: Net) -> None:

@@ -164,6 +164,7 @@ async def test_a_claimed_batch_holds_up_its_keys_until_it_is_taken_over(any_shop
     assert await shop.arrived() == [20, 21, *range(12)]
 
 
+@pytest.mark.usefixtures("no_pauses")
 async def test_a_relay_that_stops_passes_its_batch_on_at_once(
     served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
