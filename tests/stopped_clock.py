@@ -5,6 +5,8 @@ the same piece of work, and all of them are counted. With a stopped clock no tim
 unless the test moves the clock. Sockets, files and threads stay real.
 
 Code that waits for a timer hangs, unless it runs in `StoppedClock.stopped_inside`.
+
+`clock_without_pauses` builds on the stopped clock, for tests that have short timeouts.
 """
 
 from __future__ import annotations
