@@ -45,7 +45,7 @@ if TYPE_CHECKING:
         Page,
         WorkerView,
     )
-    from .clients.secret import Secret
+    from .clients.secret_reference import Secret
     from .clients.sync import SyncClient, SyncHandle
     from .errors import (
         AccessDenied,
@@ -111,7 +111,7 @@ _HOME = {
     "Gap": "quorate.clients.resources.job_output_stream",
     "Restart": "quorate.clients.resources.job_output_stream",
     "Stream": "quorate.clients.resources.job_output_stream",
-    "Secret": "quorate.clients.secret",
+    "Secret": "quorate.clients.secret_reference",
     "SyncClient": "quorate.clients.sync",
     "SyncContext": "quorate.application.durable.sync_context",
     "SyncHandle": "quorate.clients.sync",

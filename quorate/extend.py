@@ -89,7 +89,7 @@ HELPERS = {
     ),
     "quorate.utils.django_setup": "set_up_django=set_up",
     "quorate.utils.lazy_annotations": "signature_of=header_of",
-    "quorate.utils.minimal_thread_pool": "ThreadPool=JobThreads run_in_thread=run_apart",
+    "quorate.utils.minimal_thread_pool": "ThreadPool=JobThreads run_in_thread=run_in_daemon_thread",
     "quorate.utils.source_change_detection": "SourceWatcher=Sources",
     "quorate.utils.stop_signals": "on_stop_signal=listen",
 }
@@ -130,7 +130,7 @@ if TYPE_CHECKING:
     from .utils.django_setup import set_up as set_up_django
     from .utils.lazy_annotations import header_of as signature_of
     from .utils.minimal_thread_pool import JobThreads as ThreadPool
-    from .utils.minimal_thread_pool import run_apart as run_in_thread
+    from .utils.minimal_thread_pool import run_in_daemon_thread as run_in_thread
     from .utils.source_change_detection import Sources as SourceWatcher
     from .utils.stop_signals import listen as on_stop_signal
 else:

@@ -76,7 +76,7 @@ async def test_a_backup_is_there_once_it_is_reported(
     async def pieces(*_: object) -> AsyncIterator[bytes]:
         yield data
 
-    monkeypatch.setattr(Backups, "_pieces", pieces)
+    monkeypatch.setattr(Backups, "_chunks", pieces)
     target = tmp_path / "x.tar"
     target.write_bytes(b"the one before")
     assert (await Backups(Transport(["http://127.0.0.1:1"])).save(target))["index"] == 7

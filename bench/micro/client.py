@@ -14,7 +14,7 @@ from bench.tasks import app, noop
 from quorate import Client
 from quorate.requests import job_request
 from quorate.transport import Response
-from quorate.wire.many_jobs import TAKES_ALIKE, TAKES_HEADER
+from quorate.wire.many_jobs import TAKES_COMPACT_BATCH, TAKES_HEADER
 
 PAYLOAD = replay.PAYLOAD.decode()
 
@@ -36,7 +36,7 @@ def steps(jobs: int, folder: Path) -> list[Step]:
 
 def _calling(jobs: int, submit: Callable[[], Any]) -> Callable[[], Work]:
     ids = b'","'.join(b"%d" % number for number in range(1, replay.BATCH + 1))
-    takes = {TAKES_HEADER: TAKES_ALIKE}
+    takes = {TAKES_HEADER: TAKES_COMPACT_BATCH}
     answer = Response(201, takes, b'{"ids":["%b"],"errors":[]}' % ids)
 
     async def request(*_: Any, **__: Any) -> Response:

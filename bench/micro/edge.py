@@ -11,7 +11,7 @@ from cluster.api.jobs.many.batch_body import Read, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.machine.base.yielding_generators import at_once
 from cluster.settings import Settings
-from quorate.wire.many_jobs import SENT_ALIKE
+from quorate.wire.many_jobs import COMPACT_BATCH_PREFIX
 
 NAMES = [f"noop{n}" for n in range(BATCH)]
 
@@ -32,7 +32,7 @@ def _decoding(jobs: int) -> Work:
 
 def _reading_alike(jobs: int) -> Work:
     payloads, settings = b",".join([PAYLOAD] * BATCH), Settings()
-    body = b'%b{"name":"noop"},"payloads":[%b]}' % (SENT_ALIKE, payloads)
+    body = b'%b{"name":"noop"},"payloads":[%b]}' % (COMPACT_BATCH_PREFIX, payloads)
     return lambda: [
         at_once(group_jobs(_decode(body), NOW_MS, settings)) for _ in range(jobs // BATCH)
     ]

@@ -36,7 +36,7 @@ from ..wire.schedules import ScheduleView
 from . import declaration_sync
 from .callable_adapters import as_function
 from .computed_keys import is_computed
-from .event_rules import DeclaredRule, ReactionOptions, begun_by
+from .event_rules import DeclaredRule, ReactionOptions, task_started_by
 from .lifecycle_hooks import Hooks
 from .option_validation import (
     check_function,
@@ -349,7 +349,7 @@ class Scheduler:
         """
 
         def declare(given: Work) -> Work:
-            task = begun_by(self, given)
+            task = task_started_by(self, given)
             name = id or task.name
             if any(each.name == name for each in self.reactions):
                 raise TaskDefinitionError(

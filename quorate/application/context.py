@@ -45,7 +45,7 @@ StopReason = Literal["timeout", "cancelled", "shutdown", "lost", "waiting"]
 
 WAITING_MAX = 1_000  # jobs per worker that may wait for other jobs without holding a slot
 # Once so many wait, jobs that are submitted from this worker's jobs are dispatched first.
-CROWD = 100
+MANY_WAITING_JOBS = 100
 
 
 class Port(Protocol):
@@ -450,7 +450,7 @@ class Context(Calls):
         from .durable.stream_chunks import DONE
 
         self.has_sent = True
-        send = getattr(self._port, "send_piece", None)
+        send = getattr(self._port, "send_chunk", None)
         return DONE if send is None else send(self, step, text)
 
     @property

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .app import Scheduler
 
 logger = logging.getLogger("quorate")
-BROUGHT_AT_ONCE = 20
+TEMPLATES_AT_ONCE = 20
 FOR_ALL = frozenset({"feature_level", "forbidden"})  # These errors apply to every template.
 GONE = (
     "template %s is no longer in the code of %s, but still exists: `quorate templates "
@@ -70,7 +70,7 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
                 "the cluster refused to store the declared event rule %s: %s", reaction.name, error
             )
             refused = refused or error
-    refused = await _bring_templates(app, client) or refused
+    refused = await _sync_templates(app, client) or refused
     for view in await gone(app, client):
         logger.warning(
             "schedule %s is no longer in the code of %s, but still runs: `quorate "
@@ -84,7 +84,7 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
     return views
 
 
-async def _bring_templates(app: Scheduler, client: Client) -> QuorateError | None:
+async def _sync_templates(app: Scheduler, client: Client) -> QuorateError | None:
     """Stores the templates that have changed, and returns the first error. If none has changed,
     this takes one request."""
     if not app.templates:
@@ -130,7 +130,7 @@ async def _store(
     left, failures = [*names], list[QuorateError]()
     random.shuffle(left)
     while left:
-        some, left = left[:BROUGHT_AT_ONCE], left[BROUGHT_AT_ONCE:]
+        some, left = left[:TEMPLATES_AT_ONCE], left[TEMPLATES_AT_ONCE:]
         for name in some:
             try:
                 await client.templates.bring(name, app.templates[name].content, source)

@@ -72,7 +72,7 @@ class DeclaredRule(msgspec.Struct, frozen=True):
             raise TaskDefinitionError(f"the event rule {about} is invalid: {error}") from None
 
 
-def begun_by(app: Scheduler, given: Any) -> Task[Any]:
+def task_started_by(app: Scheduler, given: Any) -> Task[Any]:
     """Returns the task that an event starts. For a workflow, it declares a task that submits the
     workflow idempotently. Raises TaskDefinitionError for anything else."""
     if given in app.tasks.values():

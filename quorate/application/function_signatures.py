@@ -45,7 +45,7 @@ class Signature(msgspec.Struct, frozen=True):
         names: The parameters, without the context.
         positional: How many of `names` may be passed by position.
         is_named: The payload holds the arguments by name.
-        is_told_alone: One argument is enough, and it could be mistaken for the whole payload.
+        is_ambiguous_alone: One argument is enough, and it could be mistaken for the whole payload.
         needs_names: A single object cannot be one argument, so it must be the whole payload.
         does_with_one: At most one argument is required.
         needed: The parameters without a default.
@@ -63,7 +63,7 @@ class Signature(msgspec.Struct, frozen=True):
     names: tuple[str, ...] = ()
     positional: int = 0
     is_named: bool = False
-    is_told_alone: bool = False
+    is_ambiguous_alone: bool = False
     needs_names: bool = False
     does_with_one: bool = False
     needed: tuple[str, ...] = ()
@@ -112,7 +112,7 @@ class Signature(msgspec.Struct, frozen=True):
                 )
         if not self.is_named:
             return named[self.names[0]], options
-        if self.is_told_alone and self.might_be_all(args):
+        if self.is_ambiguous_alone and self.might_be_all(args):
             _warn(owner, self.names[0])
         return {name: named[name] for name in self.names if name in named}, options
 
@@ -156,7 +156,7 @@ class Signature(msgspec.Struct, frozen=True):
     def handed(self, value: Any) -> Any:
         """Returns the payload that passes `value`, perhaps a reference to a job's result, as the
         first argument. UNSET means that the value itself is the payload."""
-        is_needed = self.is_named and self.is_told_alone
+        is_needed = self.is_named and self.is_ambiguous_alone
         return self.given({self.names[0]: value}) if is_needed else UNSET
 
 
@@ -230,7 +230,7 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         names=tuple(p.name for p in takes),
         positional=positional,
         is_named=is_named,
-        is_told_alone=len(needed) < 2 and binding.takes_object and bool(own),
+        is_ambiguous_alone=len(needed) < 2 and binding.takes_object and bool(own),
         needs_names=len(needed) > 1 or (is_named and not (binding.takes_object and positional)),
         does_with_one=len(needed) < 2 and bool(own),
         needed=needed,
@@ -264,7 +264,7 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
     returns = (*typing.get_args(whole.returns), Any)[0] if whole.returns else None
     return Signature(
         None, binding.read, binding.check, binding.check, returns, whole.names, positional=1,
-        is_told_alone=binding.takes_object, read_all=binding.read_all,
+        is_ambiguous_alone=binding.takes_object, read_all=binding.read_all,
     )  # fmt: skip
 
 

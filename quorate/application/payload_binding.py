@@ -33,8 +33,8 @@ Hints = Mapping[str, Any]
 
 # First bytes of payloads whose meaning depends on the function: an object, null, or nothing.
 OPEN = frozenset((b"{", b"n", b""))
-PUT_OFF_SECONDS_MAX = 60
-PUT_OFF_MAX = 15  # About ten minutes in total, which allows for a deploy.
+DEFER_SECONDS_MAX = 60
+DEFERRALS_MAX = 15  # About ten minutes in total, which allows for a deploy.
 FIRST_SEEN_MAX = 100_000
 
 _first_seen = OrderedDict[int, int]()  # by job: see `_times_deferred`
@@ -182,9 +182,9 @@ def _defer(lack: str, error: PayloadInvalid) -> None:
     if get_context is None:
         return
     times = _times_deferred(get_context())
-    if times <= PUT_OFF_MAX:
+    if times <= DEFERRALS_MAX:
         raise RetryLater(
-            min(2**times, PUT_OFF_SECONDS_MAX),
+            min(2**times, DEFER_SECONDS_MAX),
             f"the task's function on this worker has {lack}, so the worker may run an "
             "older release. The job waits for another worker",
         ) from error

@@ -204,7 +204,7 @@ class Task(Undoable, Generic[R]):
         signature = self.signature()
         request = self._call(args, kwargs, signature.check_early)
         # A parameter that accepts objects would receive the whole payload of a follow-up job.
-        if signature.names and not (signature.is_named or signature.is_told_alone):
+        if signature.names and not (signature.is_named or signature.is_ambiguous_alone):
             request._is_for(signature.names[0])
         return request
 
@@ -346,7 +346,7 @@ class Task(Undoable, Generic[R]):
         signature = self.signature()
         if signature.read_all is None or self.cache or is_computed(self.options):
             return ()
-        texts = payloads.encode_alike(given, signature.read_all)
+        texts = payloads.encode_homogeneous(given, signature.read_all)
         if texts is None:
             return ()
         if any_has(texts, b"{"):

@@ -12,7 +12,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal
 
 from ..clients.submission_telemetry_hooks import WATCHERS as WATCHERS  # noqa: PLC0414
-from ..clients.submission_telemetry_hooks import SubmissionWatcher, harmless, within_all
+from ..clients.submission_telemetry_hooks import SubmissionWatcher, enter_all_watchers, harmless
 from ..errors import NonRetryable, RetryLater
 from .context import Context, current
 
@@ -91,7 +91,7 @@ def watched(task: Task[Any], function: Callable[..., Any]) -> Callable[..., Any]
 def _running(task: Task[Any]) -> Iterator[None]:
     context = current()
     try:
-        with within_all(lambda watcher: watcher.running(context, task)):
+        with enter_all_watchers(lambda watcher: watcher.running(context, task)):
             yield
     except BaseException as error:
         with suppress(Exception):  # A user's class may refuse new attributes.

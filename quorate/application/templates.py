@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..clients import payloads, secret
+from ..clients import payloads, secret_reference
 from ..clients.durations import Duration
 from ..clients.job_request_builder import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
@@ -77,7 +77,7 @@ class DeclaredTemplate:
             kind = "workflow" if is_flow else "job"
             if not is_flow and TRIGGERS & self.options.keys():
                 kind = "schedule"
-            text = secret.resolved(payloads.encode(self._definition(kind)))
+            text = secret_reference.resolved(payloads.encode(self._definition(kind)))
             setattr(said, kind, msgspec.json.decode(text))
             if broken := said.RULES.broken(said):
                 raise ValueError(": ".join(filter(None, broken)))
@@ -166,7 +166,9 @@ def _default(name: str, value: Any) -> Any:
             f"the default of the template parameter {name} is today's date, so each day would "
             "create a new version of the template: use None, and read the date in the function"
         )
-    return msgspec.json.decode(secret.resolved_payload(payloads.encode(_in_stable_order(value))))
+    return msgspec.json.decode(
+        secret_reference.resolved_payload(payloads.encode(_in_stable_order(value)))
+    )
 
 
 def _fields_of(hint: Any) -> dict[str, Any]:

@@ -28,7 +28,7 @@ def is_watched(args: argparse.Namespace) -> bool:
     return not args.yes and not wants_json(args) and sys.stdin.isatty()
 
 
-def goes_on(what: str) -> bool:
+def wait_for_abort(what: str) -> bool:
     """Announces the action and waits. Returns False if the user presses Ctrl-C."""
     complain(f"about to {what} in {SECONDS} s; press Ctrl-C to abort")
     try:

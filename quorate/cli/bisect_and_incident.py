@@ -22,20 +22,20 @@ if TYPE_CHECKING:
 
 PAST = "cluster.insight.replay"
 HOURS = (1, 24)
-HEEDED = ("--nodes", "--key-file", "--json")
+SUPPORTED_FLAGS = ("--nodes", "--key-file", "--json")
 TIMES = "14:02 (UTC, within the last 24 hours) or RFC 3339"
 
 
 def add_bisect(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the command to its parser."""
-    command(parser, run_bisect, HEEDED)
+    command(parser, run_bisect, SUPPORTED_FLAGS)
     _add_query_options(parser, "bisect")
 
 
 def add_incident(verbs: Commands) -> None:
     """Adds the subcommands to the parser."""
     text = "record some minutes of the log in a file that `incident run` replays as a test"
-    export = leaf(verbs, "export", run_export, text, HEEDED)
+    export = leaf(verbs, "export", run_export, text, SUPPORTED_FLAGS)
     export.add_argument(
         "file",
         nargs="?",

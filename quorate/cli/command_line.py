@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from .. import extend
 from ..clients.texts import print_any_text
 from .options import (
-    LateParser,
+    LazyParser,
     UsageError,
     common_options,
     switch_variable,
@@ -35,7 +35,7 @@ class Command(NamedTuple):
         _load(self.file, self.function)(parser)
 
 
-class Noun(NamedTuple):
+class CommandGroup(NamedTuple):
     """A top-level command with subcommands, which `function` in the module `file` adds."""
 
     help: str
@@ -77,34 +77,42 @@ class Extension(NamedTuple):
         extend.load_added(self.entry.target)(parser)
 
 
-COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
+COMMANDS: dict[str, Command | CommandGroup | Simple | Extension] = {
     "dev": Command("run a local cluster with workers, for development", "processes.dev"),
     "node": Command("run one node of a cluster", "processes.node"),
     "worker": Command(
         "run a worker, which executes jobs until it is stopped or drained", "processes.worker"
     ),
     "submit": Command("submit a job by the name of its task", "jobs.submit"),
-    "jobs": Noun("inspect, change, cancel and retry jobs", "jobs.commands"),
+    "jobs": CommandGroup("inspect, change, cancel and retry jobs", "jobs.commands"),
     "why": Command("explain what a job is waiting for", "jobs.commands", "add_why"),
-    "workflows": Noun("inspect, pause, cancel and retry workflows (DAGs of jobs)", "workflows"),
-    "events": Noun(
+    "workflows": CommandGroup(
+        "inspect, pause, cancel and retry workflows (DAGs of jobs)", "workflows"
+    ),
+    "events": CommandGroup(
         "send events, and manage the rules that start jobs on events", "events_and_rules"
     ),
-    "messages": Noun(
+    "messages": CommandGroup(
         "mailboxes of jobs: send messages, read replies and state", "mailbox_messages"
     ),
-    "questions": Noun(
+    "questions": CommandGroup(
         "list and answer the questions that durable functions ask people", "questions"
     ),
-    "schedules": Noun("manage recurring jobs", "schedules.commands"),
-    "calendars": Noun("manage calendars of holidays and other dates for schedules", "calendars"),
-    "checkins": Noun("monitor work that runs outside Quorate, such as cron jobs", "checkins"),
-    "hooks": Noun("manage incoming webhooks that start jobs", "hooks"),
-    "queues": Noun("inspect, pause, limit and purge queues", "queues_and_tasks"),
-    "tasks": Noun("inspect, pause and limit tasks", "queues_and_tasks", "add_tasks"),
-    "locks": Noun("inspect, release and resize distributed locks", "locks"),
-    "limits": Noun("set concurrency and rate limits per key, such as per customer", "limits"),
-    "dlq": Noun(
+    "schedules": CommandGroup("manage recurring jobs", "schedules.commands"),
+    "calendars": CommandGroup(
+        "manage calendars of holidays and other dates for schedules", "calendars"
+    ),
+    "checkins": CommandGroup(
+        "monitor work that runs outside Quorate, such as cron jobs", "checkins"
+    ),
+    "hooks": CommandGroup("manage incoming webhooks that start jobs", "hooks"),
+    "queues": CommandGroup("inspect, pause, limit and purge queues", "queues_and_tasks"),
+    "tasks": CommandGroup("inspect, pause and limit tasks", "queues_and_tasks", "add_tasks"),
+    "locks": CommandGroup("inspect, release and resize distributed locks", "locks"),
+    "limits": CommandGroup(
+        "set concurrency and rate limits per key, such as per customer", "limits"
+    ),
+    "dlq": CommandGroup(
         "inspect, replay and purge dead letters (jobs that failed permanently)", "jobs.dlq"
     ),
     "outbox": Extension(extend.BUNDLED_COMMANDS["outbox"]),
@@ -116,21 +124,21 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
     "forecast": Command(
         "predict when queues will be empty and whether deadlines will be met", "cluster.forecast"
     ),
-    "workers": Noun("list and drain workers", "cluster.workers"),
+    "workers": CommandGroup("list and drain workers", "cluster.workers"),
     "scaling": Command(
         "show how many workers each pool needs, or autoscale the pools", "cluster.scaling"
     ),
-    "cluster": Noun("inspect and manage the nodes of the cluster", "cluster.commands"),
-    "cells": Noun("scale out: spread tenants over several clusters", "cluster.cells"),
+    "cluster": CommandGroup("inspect and manage the nodes of the cluster", "cluster.commands"),
+    "cells": CommandGroup("scale out: spread tenants over several clusters", "cluster.cells"),
     "stats": Command("count jobs by status and queue", "cluster.stats"),
-    "backup": Noun("take, verify and restore backups", "backup"),
-    "debug": Noun("collect diagnostics from the nodes", "cluster.debug"),
+    "backup": CommandGroup("take, verify and restore backups", "backup"),
+    "debug": CommandGroup("collect diagnostics from the nodes", "cluster.debug"),
     "bisect": Command(
         "find when a problem began, and which changes preceded it",
         "bisect_and_incident",
         "add_bisect",
     ),
-    "incident": Noun(
+    "incident": CommandGroup(
         "record a past problem in a file, and replay it as a test",
         "bisect_and_incident",
         "add_incident",
@@ -140,25 +148,33 @@ COMMANDS: dict[str, Command | Noun | Simple | Extension] = {
         "upgrade_rehearsal",
     ),
     "drill": Extension(extend.BUNDLED_COMMANDS["drill"]),
-    "access": Noun("manage API keys, roles, tenants and single sign-on", "access.keys_and_tenants"),
-    "secrets": Noun("manage passwords and API keys that only workers can read", "access.secrets"),
-    "alerts": Noun("manage alerts on failed, delayed or missing jobs", "alerts_and_channels"),
-    "channels": Noun(
+    "access": CommandGroup(
+        "manage API keys, roles, tenants and single sign-on", "access.keys_and_tenants"
+    ),
+    "secrets": CommandGroup(
+        "manage passwords and API keys that only workers can read", "access.secrets"
+    ),
+    "alerts": CommandGroup(
+        "manage alerts on failed, delayed or missing jobs", "alerts_and_channels"
+    ),
+    "channels": CommandGroup(
         "manage the notification channels of alerts", "alerts_and_channels", "add_channels"
     ),
-    "audit": Noun("list, export and verify the audit trail of changes", "access.audit"),
+    "audit": CommandGroup("list, export and verify the audit trail of changes", "access.audit"),
     "mcp": Extension(extend.BUNDLED_COMMANDS["mcp"]),
-    "templates": Noun(
+    "templates": CommandGroup(
         "manage versioned templates for jobs, schedules and workflows", "templates.commands"
     ),
-    "tls": Noun("create TLS certificates with which nodes authenticate each other", "access.tls"),
+    "tls": CommandGroup(
+        "create TLS certificates with which nodes authenticate each other", "access.tls"
+    ),
 }
 
 
 def build_parser() -> argparse.ArgumentParser:
     """Builds the top-level parser. A command's module is imported only when that command is
     parsed."""
-    parser = LateParser(
+    parser = LazyParser(
         prog="quorate",
         description="Submit, run and manage jobs on a Quorate cluster.",
         epilog=(

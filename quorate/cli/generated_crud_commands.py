@@ -24,70 +24,72 @@ if TYPE_CHECKING:
 DURATION = "_seconds"  # The flag of such a field omits the suffix, and takes 30, 30s or 5min.
 
 
-def add(verbs: Commands, noun: str, columns: Sequence[str]) -> None:
+def add(verbs: Commands, resource_type: str, columns: Sequence[str]) -> None:
     """Adds each standard subcommand that the resource supports."""
-    module = import_module(f"quorate.clients.resources.{_attribute(noun)}")
-    resource = getattr(module, noun.title().replace("-", ""))
-    add_list(verbs, noun, columns, f"list the {noun}")
+    module = import_module(f"quorate.clients.resources.{_attribute(resource_type)}")
+    resource = getattr(module, resource_type.title().replace("-", ""))
+    add_list(verbs, resource_type, columns, f"list the {resource_type}")
     if hasattr(resource, "get"):
-        add_show(verbs, noun, f"show the details of one {singular(noun)}")
+        add_show(verbs, resource_type, f"show the details of one {singular(resource_type)}")
     if hasattr(resource, "request"):
-        add_set(verbs, noun, resource.request)
+        add_set(verbs, resource_type, resource.request)
     if hasattr(resource, "delete"):
-        add_delete(verbs, noun, f"delete one {singular(noun)}")
+        add_delete(verbs, resource_type, f"delete one {singular(resource_type)}")
 
 
-def add_list(verbs: Commands, noun: str, columns: Sequence[str], help: str) -> None:
+def add_list(verbs: Commands, resource_type: str, columns: Sequence[str], help: str) -> None:
     """Adds a `list` subcommand that prints `columns`."""
 
     async def run(client: Client, args: argparse.Namespace) -> Shown:
-        return rows(await _resource(client, noun).list(), columns)
+        return rows(await _resource(client, resource_type).list(), columns)
 
     ask(verbs, "list", run, help)
 
 
-def add_show(verbs: Commands, noun: str, help: str) -> None:
+def add_show(verbs: Commands, resource_type: str, help: str) -> None:
     """Adds a `show` subcommand that prints one resource by name."""
 
     async def run(client: Client, args: argparse.Namespace) -> Shown:
-        return item(await _resource(client, noun).get(args.name))
+        return item(await _resource(client, resource_type).get(args.name))
 
     ask(verbs, "show", run, help).add_argument("name")
 
 
-def add_set(verbs: Commands, noun: str, request: type[Struct]) -> None:
+def add_set(verbs: Commands, resource_type: str, request: type[Struct]) -> None:
     """Adds a `set` subcommand with one flag for each field of `request`."""
-    text = f"create or replace one {singular(noun)}"
-    store = ask(verbs, "set", partial(_set, noun, request), text)
+    text = f"create or replace one {singular(resource_type)}"
+    store = ask(verbs, "set", partial(_set, resource_type, request), text)
     store.add_argument("name")
     for flag, options in _flags(request).values():
         store.add_argument(flag, **options)
 
 
-def add_delete(verbs: Commands, noun: str, help: str) -> None:
+def add_delete(verbs: Commands, resource_type: str, help: str) -> None:
     """Adds a `delete` subcommand that deletes one resource by name."""
 
     async def run(client: Client, args: argparse.Namespace) -> Shown:
-        await _resource(client, noun).delete(args.name)
-        spec = f"{singular(noun)} {args.name} is deleted"
+        await _resource(client, resource_type).delete(args.name)
+        spec = f"{singular(resource_type)} {args.name} is deleted"
         return done(spec, {"name": args.name, "deleted": True})
 
     ask(verbs, "delete", run, help).add_argument("name")
 
 
-def singular(noun: str) -> str:
-    return noun.removesuffix("s")
+def singular(resource_type: str) -> str:
+    return resource_type.removesuffix("s")
 
 
-def _attribute(noun: str) -> str:
-    return noun.replace("-", "_")
+def _attribute(resource_type: str) -> str:
+    return resource_type.replace("-", "_")
 
 
-def _resource(client: Client, noun: str) -> Any:
-    return getattr(client, _attribute(noun))
+def _resource(client: Client, resource_type: str) -> Any:
+    return getattr(client, _attribute(resource_type))
 
 
-async def _set(noun: str, request: type[Struct], client: Client, args: argparse.Namespace) -> Shown:
+async def _set(
+    resource_type: str, request: type[Struct], client: Client, args: argparse.Namespace
+) -> Shown:
     import msgspec
 
     parsed = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
@@ -97,8 +99,8 @@ async def _set(noun: str, request: type[Struct], client: Client, args: argparse.
     except msgspec.ValidationError as error:
         raise UsageError(str(error)) from None
     fields = {name: getattr(body, name) for name in given}
-    view = await _resource(client, noun).set(args.name, **fields)
-    return done(f"{singular(noun)} {args.name} is set", view)
+    view = await _resource(client, resource_type).set(args.name, **fields)
+    return done(f"{singular(resource_type)} {args.name} is set", view)
 
 
 def _flags(request: type[Struct]) -> dict[str, tuple[str, dict[str, Any]]]:

@@ -97,7 +97,7 @@ class Commands(Protocol):
     def add_parser(self, name: str, **kwargs: Any) -> argparse.ArgumentParser: ...
 
 
-class LateParser(argparse.ArgumentParser):
+class LazyParser(argparse.ArgumentParser):
     """A parser that declares its options and subcommands on first use, so that running one command
     does not import the modules of the others."""
 

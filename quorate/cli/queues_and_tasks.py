@@ -6,7 +6,7 @@ import argparse
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .abort_countdown import goes_on, is_watched, yes_option
+from .abort_countdown import is_watched, wait_for_abort, yes_option
 from .command_helpers import Shown, ask, done, item, plain, rows
 from .generated_crud_commands import add_list, add_show
 from .options import Commands, UsageError, leaf, option, seconds, with_client
@@ -139,7 +139,7 @@ def run_purge(args: Namespace) -> int:
     if is_watched(args):
         view = with_client(args, lambda client: client.queues.get(args.name))
         pending = view.scheduled + view.ready + view.retrying
-        if not goes_on(f"cancel {counted(pending, 'job')} of queue {args.name}"):
+        if not wait_for_abort(f"cancel {counted(pending, 'job')} of queue {args.name}"):
             print("nothing was changed")
             return 1
     with progress(lambda: PURGED_IN_PART) as tell:

@@ -17,7 +17,7 @@ HELP = f"set a field of the payload to a text with secrets, e.g. {EXAMPLE}; may 
 
 def with_secrets(payload: Any, options: Sequence[str]) -> Any:
     """Returns the payload with the --secret fields set. Missing parent objects are created."""
-    from ..clients.secret import Secret
+    from ..clients.secret_reference import Secret
     from ..wire.parsing.stored_secret_references import NAME
 
     for option in options:

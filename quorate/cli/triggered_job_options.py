@@ -34,12 +34,12 @@ def started(args: Namespace) -> StartedRequest:
     """Builds the job description from the flags. Raises UsageError if they are invalid."""
     import msgspec
 
-    from ..wire.triggered_jobs import TOLD, StartedRequest
+    from ..wire.triggered_jobs import PAYLOAD_IS_EVENT, StartedRequest
 
     if not isinstance(args.job, dict):
         raise UsageError('--job takes an object, such as {"max_retries": 9}')
     if args.job.keys() & {"payload", "command"}:
-        raise UsageError(f"the value of --job is invalid: {TOLD}")
+        raise UsageError(f"the value of --job is invalid: {PAYLOAD_IS_EVENT}")
     fields: dict[str, Any] = {**args.job, "name": args.task}
     if args.queue is not None:
         fields.setdefault("queue", args.queue)

@@ -78,7 +78,7 @@ async def _tasks(jobs: list[ItemResult], client: Client) -> list[str]:
     return ["" if isinstance(each, BaseException) else f" ({each.name})" for each in found]
 
 
-def way_back(undo: str | None) -> str:
+def undo_hint(undo: str | None) -> str:
     """Returns the hint about `quorate undo` that a command appends to its output."""
     return f"\nto undo this within an hour: quorate undo {undo}" if undo else ""
 
@@ -99,9 +99,9 @@ def bulk_undo_hint(args: Namespace, undo: str | None) -> str:
     try:
         kept = with_client(args, lambda client: client.undo.run(undo, dry_run=True))
     except QuorateError:
-        return way_back(undo)
+        return undo_hint(undo)
     lost = (
         f"\n{kept.left_count} of them cannot be restored: the cluster had no room to keep "
         "them for undo"
     )
-    return (way_back(undo) if kept.undone or kept.left else "") + (lost if kept.left_count else "")
+    return (undo_hint(undo) if kept.undone or kept.left else "") + (lost if kept.left_count else "")

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..wire.self_cleaning_temp_folders import OwnFolder
-from .bisect_and_incident import HEEDED, PAST
+from .bisect_and_incident import PAST, SUPPORTED_FLAGS
 from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
 from .progress import doing
@@ -38,7 +38,7 @@ TRIES = 5  # Attempts to get a log that reaches the digests to compare with.
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Adds the options of the command to its parser."""
-    command(parser, run_rehearse, HEEDED)
+    command(parser, run_rehearse, SUPPORTED_FLAGS)
     text = "also follow the live log for this long, e.g. 1h"
     option(parser, "--for", scope="rehearse", dest="seconds", type=seconds, help=text)
     text = (

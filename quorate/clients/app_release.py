@@ -23,7 +23,7 @@ VARIABLES = (
 )
 
 logger = logging.getLogger("quorate")
-_told = set[str]()  # The tasks for which a warning was logged.
+_warned = set[str]()  # The tasks for which a warning was logged.
 
 
 def own_release() -> str:
@@ -31,13 +31,13 @@ def own_release() -> str:
     return next(filter(None, (bare(os.environ.get(name, "")) for name in VARIABLES)), "")
 
 
-def meant_release(asked: str, task: str) -> str:
+def resolve_release(asked: str, task: str) -> str:
     """Resolves a job's `release=` option to a release name. An empty string means any release."""
     if asked != SAME:
         return "" if asked == ANY else asked
     own = own_release()
-    if not own and task not in _told:
-        _told.add(task)
+    if not own and task not in _warned:
+        _warned.add(task)
         logger.warning(
             "task %s wants workers of the same release, but this process has no release, "
             "so any worker may run it: set QUORATE_RELEASE for this process and for the "

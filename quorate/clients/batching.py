@@ -25,7 +25,7 @@ from ..errors import (
     ValidationError,
     error_from_problem,
 )
-from ..wire.bulk_operations import TAKES_ALIKE, TAKES_HEADER, BatchAnswer
+from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from ..wire.parsing.unpaired_surrogates import HALF_CHARACTER, find_half
 from .job_request_builder import HomogeneousTexts, JobRequest, size_of, texts_of
@@ -37,7 +37,7 @@ WARNINGS_MAX = 1_000
 RETRY_TOLERANCE = 0.1  # Calls that began within this fraction of the retry time may fail together.
 
 logger = logging.getLogger("quorate.submissions")
-_told: set[str] = set()  # Reasons why no worker can take a job. Each is logged once per process.
+_warned: set[str] = set()  # Reasons why no worker can take a job. Each is logged once per process.
 
 
 class ExistingJobId(str):
@@ -55,7 +55,7 @@ def is_new(job_id: str) -> bool:
 _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
 # A JSON pointer: the job's index in a batch, then a field.
 _PLACE = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
-_pass_over = msgspec.json.Decoder(msgspec.Raw).decode
+_check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
 
 
@@ -86,7 +86,9 @@ def is_about_trace(error: QuorateError) -> bool:
 
 async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: float) -> Posted:
     together = (
-        jobs.together() if isinstance(jobs, HomogeneousTexts) and transport.takes_alike else None
+        jobs.together()
+        if isinstance(jobs, HomogeneousTexts) and transport.accepts_compact_batch
+        else None
     )
     body = together or b"[" + b",".join(jobs) + b"]"
     try:
@@ -101,10 +103,10 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
         if together is None or error.is_repeated:
             raise
         # Send the jobs separately encoded, so that the node names the invalid one.
-        transport.takes_alike = False
+        transport.accepts_compact_batch = False
         return await _post(transport, [*jobs], waited_seconds)
     if TAKES_HEADER in response.headers:
-        transport.takes_alike = response.headers[TAKES_HEADER] == TAKES_ALIKE
+        transport.accepts_compact_batch = response.headers[TAKES_HEADER] == TAKES_COMPACT_BATCH
     try:
         answer = _decode_answer(response.body)
     except msgspec.MsgspecError as error:
@@ -171,7 +173,7 @@ def _json_error(job: bytes) -> QuorateError | None:
     """Returns the reason why an encoded job is not readable JSON, or None if it is readable."""
     try:
         job.decode()
-        _pass_over(job)
+        _check_json_syntax(job)
         is_deep = is_too_deep(job, BODY_NESTED_MAX)
     except RecursionError:
         is_deep = True
@@ -191,8 +193,8 @@ def _warn(warnings: Sequence[str]) -> None:
     """Logs the node's warnings about submitted jobs that no worker can take."""
     for warning in warnings:  # job 17: it needs 9 gpu, ...
         job, _, reason = warning.partition(": ")
-        if reason not in _told and len(_told) < WARNINGS_MAX:
-            _told.add(reason)
+        if reason not in _warned and len(_warned) < WARNINGS_MAX:
+            _warned.add(reason)
             logger.warning(
                 "%s was accepted, but waits because no worker can take it: %s", job, reason
             )
@@ -312,15 +314,17 @@ class Submitter:
         end = _chunk_end(first, 0, COALESCE_JOBS_MAX, self._transport.part_bytes_max)
         # Later calls have more retry time left, so they go in another batch.
         if self._outage_since < math.inf:
-            latest = self._waiting[0].since + self._transport.patience_seconds * RETRY_TOLERANCE
+            latest = (
+                self._waiting[0].since + self._transport.effective_retry_seconds * RETRY_TOLERANCE
+            )
             while self._waiting[end - 1].since > latest:
                 end -= 1
         return end
 
     def _give_up(self, trouble: str) -> None:
         """Fails the queued calls whose retry time is used up, without sending their jobs."""
-        patience_seconds = self._transport.patience_seconds * (1 - RETRY_TOLERANCE)
-        latest = asyncio.get_running_loop().time() - patience_seconds
+        effective_retry_seconds = self._transport.effective_retry_seconds * (1 - RETRY_TOLERANCE)
+        latest = asyncio.get_running_loop().time() - effective_retry_seconds
         if self._outage_since > latest:
             return
         count = sum(1 for item in self._waiting if item.since <= latest)

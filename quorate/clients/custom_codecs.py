@@ -156,7 +156,7 @@ def from_plain(kind: type, value: Any) -> Any:
     return value
 
 
-def told_of(error: Exception) -> str:
+def decoding_error_text(error: Exception) -> str:
     """Returns a decoding error's message, with the full path to the invalid field."""
     text, cause = str(error), error if isinstance(error, ModelError) else error.__cause__
     if not isinstance(cause, ModelError):

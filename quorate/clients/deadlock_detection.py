@@ -45,7 +45,7 @@ async def _report_wait(transport: Transport, context: RunningJob, body: WaitsReq
 
 
 @asynccontextmanager
-async def unless_endless(
+async def detecting_deadlock(
     transport: Transport, timeout: Duration | None, **awaited: str
 ) -> AsyncIterator[None]:
     """Reports the wait inside the block to the cluster, and interrupts it with a Conflict if the

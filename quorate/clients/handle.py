@@ -24,7 +24,7 @@ from ..errors import (
 from .child_jobs import awaited
 from .connection.sync_async_bridge import now
 from .current_job import CURRENT, waiting_for_others
-from .deadlock_detection import unless_endless
+from .deadlock_detection import detecting_deadlock
 from .durations import Duration, to_seconds
 from .resources.job_output_stream import Stream
 from .response_types import JobView, Why
@@ -42,7 +42,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 WAIT_SECONDS = 20.0  # The length of one long poll.
 # The first poll is short, to notice early that no worker can take the job.
-FIRST_LOOK_SECONDS = 1.0
+FIRST_POLL_SECONDS = 1.0
 
 logger = logging.getLogger("quorate")
 
@@ -185,7 +185,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
             return await self._wait(timeout)
         with waiting_for_others(), awaited(self.client.jobs.cancel_many, self.id):
             try:
-                async with unless_endless(self.client.transport, timeout, job_id=self.id):
+                async with detecting_deadlock(self.client.transport, timeout, job_id=self.id):
                     return await self._wait(timeout)
             except Conflict as error:
                 if error.code != TooManyWaiting.code:
@@ -203,7 +203,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
     async def _wait(self, timeout: Duration | None) -> JobView:
         waiter = self.client.waiter
         give_up_at = None if timeout is None else now() + to_seconds(timeout)
-        longest, trouble = FIRST_LOOK_SECONDS, ""
+        longest, trouble = FIRST_POLL_SECONDS, ""
         while True:
             left = WAIT_SECONDS if give_up_at is None else give_up_at - now()
             is_crowded = waiter.is_crowded

@@ -14,10 +14,10 @@ import msgspec
 from msgspec.structs import replace
 
 from ..errors import PayloadInvalid, ValidationError
-from ..wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE
+from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, COMPACT_BATCH_PREFIX
 from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
 from . import payloads
-from .app_release import meant_release
+from .app_release import resolve_release
 from .current_job import CURRENT, comes_first, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
@@ -216,8 +216,8 @@ class HomogeneousTexts(Sequence[bytes]):
     def together(self) -> bytes | None:
         """Returns the compact body for the whole batch, or None if it exceeds the nodes' limits."""
         common, payloads = self._common.to_json(), b",".join(self._payload_texts)
-        text = b'%b%b,"payloads":[%b]}' % (SENT_ALIKE, common, payloads)
-        is_short = len(common) <= COMMON_BYTES_MAX and len(text) <= ALIKE_BYTES_MAX
+        text = b'%b%b,"payloads":[%b]}' % (COMPACT_BATCH_PREFIX, common, payloads)
+        is_short = len(common) <= COMMON_BYTES_MAX and len(text) <= COMPACT_BATCH_BYTES_MAX
         return text if is_short else None
 
 
@@ -242,7 +242,7 @@ def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
         if type(request.payload) is not msgspec.Raw:
             continue
         try:
-            _pass_over(request.payload)
+            _check_json_syntax(request.payload)
         except RecursionError:
             continue
         except msgspec.DecodeError as error:
@@ -276,7 +276,7 @@ def _as_sent(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
 Successor = MakesJobs | JobRequest | str
 Dependencies = str | HasId | Iterable[str | HasId]
 
-_pass_over = msgspec.json.Decoder(msgspec.Raw).decode
+_check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
 _encoder = msgspec.json.Encoder(enc_hook=to_plain)
 
 # Python option -> (field on the wire, conversion)
@@ -382,7 +382,7 @@ def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobReque
         return _cached(job_request(name, payload, others), cache_seconds(options["cache"]))
     release = ""
     if "release" in options:
-        release = meant_release(options["release"] or ANY, name)
+        release = resolve_release(options["release"] or ANY, name)
         options = {option: value for option, value in options.items() if option != "release"}
     request = JobRequest(name=name, **option_fields(options)) if options else JobRequest(name=name)
     if release:

@@ -21,7 +21,7 @@ from ..errors import NotFound, PayloadTooLarge
 from ..wire.large_value_store import StoreView
 from ..wire.parsing.flags_encoded_as_whitespace import mark_of, marked
 from ..wire.parsing.stored_secret_references import named_in
-from . import payloads, secret
+from . import payloads, secret_reference
 from .connection.sync_async_bridge import call_blocking, on_loop
 from .job_request_builder import JobRequest
 from .large_outputs import STORED_BYTES_MAX, LargeOutputs
@@ -201,5 +201,7 @@ def _is_large(request: JobRequest) -> bool:
 
 def _is_storable(text: bytes) -> bool:
     return (
-        _REFERENCE.search(text) is None and not named_in(text) and secret.MARKER_BYTES not in text
+        _REFERENCE.search(text) is None
+        and not named_in(text)
+        and secret_reference.MARKER_BYTES not in text
     )

@@ -19,12 +19,12 @@ from ..errors import PayloadInvalid, TaskDefinitionError
 from ..wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from .custom_codecs import (
     ModelError,
+    decoding_error_text,
     from_plain,
     has_pydantic_model,
     is_pydantic_model,
     pydantic_reader,
     to_plain,
-    told_of,
 )
 from .texts import safe_parts
 
@@ -81,7 +81,7 @@ def encode_result(value: Any) -> bytes:
     return text
 
 
-def encode_alike(values: Sequence[Any], read_all: Decoder) -> list[bytes] | None:
+def encode_homogeneous(values: Sequence[Any], read_all: Decoder) -> list[bytes] | None:
     """Encodes many values and validates them together with `read_all`, at a tenth of the cost.
     Returns None if any value is invalid; the caller then encodes them one by one to find the
     error."""
@@ -141,7 +141,7 @@ def decoder_for(annotation: Any, owner: str) -> Decoder:
             return decode(raw) if len(raw) < LARGE_BYTES else decode_large(decode, raw)
         except (msgspec.DecodeError, msgspec.ValidationError, ModelError) as error:
             raise PayloadInvalid(
-                f"the payload does not match its declared type: {told_of(error)}"
+                f"the payload does not match its declared type: {decoding_error_text(error)}"
             ) from error
 
     return read

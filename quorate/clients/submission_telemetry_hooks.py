@@ -45,11 +45,11 @@ def submitting(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
     """Returns a context manager that enters every watcher's `submitting` hook."""
     if not WATCHERS:
         return nullcontext()
-    return within_all(lambda watcher: watcher.submitting(requests))
+    return enter_all_watchers(lambda watcher: watcher.submitting(requests))
 
 
 @contextmanager
-def within_all(enter: Callable[[Any], AbstractContextManager[Any]]) -> Iterator[None]:
+def enter_all_watchers(enter: Callable[[Any], AbstractContextManager[Any]]) -> Iterator[None]:
     """Enters `enter(watcher)` for every watcher. A watcher's errors are logged, never raised."""
     with ExitStack() as stack:
         for watcher in WATCHERS:

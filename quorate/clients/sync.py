@@ -46,7 +46,7 @@ R = TypeVar("R")
 NOTICE_STOP_SECONDS = 0.1
 
 logger = logging.getLogger("quorate")
-_told: set[str] = set()  # The warning is logged once per process.
+_warned: set[str] = set()  # The warning is logged once per process.
 
 
 class LoopThread:
@@ -546,14 +546,14 @@ class SyncClient(_SyncView, _Calls):
 
 def warn_inside_loop(work: Coroutine[Any, Any, object]) -> None:
     """Logs a warning if the caller is about to block a running event loop to wait for `work`."""
-    if _told:
+    if _warned:
         return
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         return
     file, line = _caller()
-    _told.add(file)
+    _warned.add(file)
     logger.warning(
         "%s() blocks the event loop until the cluster responds (%s, line %d). In an "
         "`async def`, write `await task.submit(...)` and `await job.result()`, or call "

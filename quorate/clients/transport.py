@@ -41,7 +41,7 @@ from ..wire.cluster import CELL_HEADER
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import bare
 from ..wire.parsing.retry_after import retry_after_seconds
-from . import payloads, secret
+from . import payloads, secret_reference
 from .connection import sync_async_bridge
 from .connection.addresses import Addresses, is_url
 from .connection.blocking_sockets import SocketPool
@@ -171,7 +171,7 @@ class Transport:
         self._was_answered = False  # Once a node has responded, the TLS probe is skipped.
         # The size limit of one batch request. It shrinks after a node or proxy refuses one.
         self.part_bytes_max = PART_BYTES_MAX
-        self.takes_alike = False  # Whether the nodes accept the compact batch format.
+        self.accepts_compact_batch = False  # Whether the nodes accept the compact batch format.
         # Whether a response hid payloads because the key may not read them.
         self.hides_payloads = False
 
@@ -235,7 +235,7 @@ class Transport:
         return await self.request(
             "POST",
             "/v1/jobs/batch",
-            secret.adopted(body),
+            secret_reference.adopted(body),
             headers=headers,
             answer_seconds=self.answer_seconds_for(body),
         )
@@ -348,7 +348,7 @@ class Transport:
             await self.pause(pause, outcome.error)
 
     @property
-    def patience_seconds(self) -> float:
+    def effective_retry_seconds(self) -> float:
         """The effective retry time: `retry_seconds`, or the default for this process."""
         return default_seconds() if self.retry_seconds is None else self.retry_seconds
 
@@ -463,9 +463,9 @@ def _held_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> f
 def _with_head(body: bytes) -> tuple[bytes, dict[str, str]]:
     """The body as it is sent, and the headers that describe it. Raises PayloadInvalid."""
     head = {"Content-Type": "application/json"}
-    if body.find(secret.MARKER_BYTES) < 0:
+    if body.find(secret_reference.MARKER_BYTES) < 0:
         return body, head
-    return secret.resolved(body), {**head, markers.HEADER: markers.VERBATIM}
+    return secret_reference.resolved(body), {**head, markers.HEADER: markers.VERBATIM}
 
 
 def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:

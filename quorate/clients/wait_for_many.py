@@ -32,13 +32,13 @@ class _Reported:
     """Remembers the tasks that were reported as having no worker."""
 
     def __init__(self) -> None:
-        self._told: set[tuple[str, str]] = set()
+        self._warned: set[tuple[str, str]] = set()
 
     def is_news(self, queue: str, name: str) -> bool:
         """Returns True the first time that it is called for this queue and task."""
-        if (queue, name) in self._told or len(self._told) >= WARNINGS_MAX:
+        if (queue, name) in self._warned or len(self._warned) >= WARNINGS_MAX:
             return False
-        self._told.add((queue, name))
+        self._warned.add((queue, name))
         return True
 
 

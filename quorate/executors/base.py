@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from .sandbox_folders_and_cgroups import SandboxSetup
 
 
-KILLED_SOONER = 300  # added to the `oom_score_adj` of a job's process
+OOM_SCORE_INCREASE = 300  # added to the `oom_score_adj` of a job's process
 
 
-class NeverBegun(asyncio.CancelledError):
+class NeverStarted(asyncio.CancelledError):
     """The job never started, because no process was ready for it in time."""
 
 
@@ -78,11 +78,13 @@ def confinement_of(limits: JobLimits, sandbox: SandboxSetup | None) -> dict[str,
     return held
 
 
-def _offer_to_killer(process_id: int) -> None:
+def _raise_oom_score(process_id: int) -> None:
     """Makes Linux's OOM killer prefer this process and its children to the worker or a node."""
     with suppress(OSError):
         own = int(Path("/proc/self/oom_score_adj").read_text())
-        Path(f"/proc/{process_id}/oom_score_adj").write_text(str(min(own + KILLED_SOONER, 1000)))
+        Path(f"/proc/{process_id}/oom_score_adj").write_text(
+            str(min(own + OOM_SCORE_INCREASE, 1000))
+        )
 
 
 class Tools:
@@ -129,7 +131,7 @@ class Tools:
 
     def begun(self, group: int) -> None:
         """Registers a process group that must not outlive the worker."""
-        _offer_to_killer(group)
+        _raise_oom_score(group)
         self.process_groups.add(group)
         self.on_groups(self.process_groups)
 

@@ -21,7 +21,7 @@ from .async_function import AsyncFunction
 from .base import Executor, Tools
 from .thread_function import ThreadFunction
 
-GATHERED_MAX = 10_000  # If more jobs of a task are waiting, the oldest batch starts.
+WAITING_JOBS_MAX = 10_000  # If more jobs of a task are waiting, the oldest batch starts.
 
 
 class _Member(msgspec.Struct, eq=False):
@@ -86,7 +86,7 @@ class Batched(Executor):
         try:
             if len(group.members) >= self._batch.size or self._tools.is_leaving:
                 self._begin(key, group)
-            elif self._gathered > GATHERED_MAX:
+            elif self._gathered > WAITING_JOBS_MAX:
                 self._begin(*next(iter(self._groups.items())))
             return await member.result
         except asyncio.CancelledError:
@@ -147,7 +147,7 @@ class Batched(Executor):
             async with self._calls:
                 members = sorted(group.members, key=lambda member: member.job_number)
                 if members:
-                    self._hand_out(members, await self._timed(members))
+                    self._distribute_results(members, await self._timed(members))
         except BaseException as error:  # sys.exit() in a task must not end the worker
             # A future cannot deliver these.
             if isinstance(error, asyncio.CancelledError | StopIteration):
@@ -190,7 +190,7 @@ class Batched(Executor):
             )
         return [results[0]] * len(members) if latest else results
 
-    def _hand_out(self, members: Sequence[_Member], results: Sequence[Any]) -> None:
+    def _distribute_results(self, members: Sequence[_Member], results: Sequence[Any]) -> None:
         for member, result in zip(members, results, strict=True):
             if member.result.done():
                 continue

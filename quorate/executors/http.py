@@ -30,7 +30,7 @@ BODY_BYTES_MAX = 60 * 1024  # Of the response body in the output, as JSON. The c
 
 
 # The 4xx statuses that are transient, and therefore retried.
-PASSING = {
+TRANSIENT_STATUSES = {
     408: "request timeout, RFC 9110 15.5.9",
     409: "a request with this Idempotency-Key is under way, draft-ietf-httpapi-idempotency-key",
     421: "misdirected, RFC 9110 15.5.20",
@@ -190,7 +190,7 @@ def _request_key(job_id: str, payload: bytes) -> str:
 def _refuse(asked: HttpPayload, answer: Answer) -> None:
     status, excerpt = answer.status, _text(answer)[:200]
     text = masked(f"{asked.method} {asked.url} answered {status}: {excerpt}".rstrip(": "))
-    if 400 <= status < 500 and status not in PASSING:
+    if 400 <= status < 500 and status not in TRANSIENT_STATUSES:
         raise HttpRefused(text)
     raise HttpFailed(text, retry_after_seconds(answer.headers.get("Retry-After")))
 

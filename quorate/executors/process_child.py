@@ -84,7 +84,7 @@ class Port:
     def save_checkpoint(self, context: Context, state: bytes) -> None:
         self.send(wire.Checkpoint(state))
 
-    def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
+    def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Sends a stream chunk. This blocks when the worker stops reading because its buffer is
         full."""
         self.send(wire.StreamChunk(text, step))

@@ -21,7 +21,7 @@ from ..application.tasks import Task
 from ..clients.payloads import FilledPayload
 from ..errors import BeginAgain, NonRetryable, TaskDefinitionError
 from . import process_messages as wire
-from .base import Executor, NeverBegun, ProcessCrashed, Tools
+from .base import Executor, NeverStarted, ProcessCrashed, Tools
 from .durable_step_relay import ProcessSteps
 from .pool_process_handle import PoolProcess, ProcessGone
 from .process_child import find
@@ -82,7 +82,7 @@ class ProcessFunction(Executor):
         except ProcessGone as error:
             raise ProcessCrashed(str(error)) from None
         except asyncio.CancelledError:
-            kind = asyncio.CancelledError if pool.is_broken else NeverBegun
+            kind = asyncio.CancelledError if pool.is_broken else NeverStarted
             raise kind("the job was cancelled while no process was ready for it") from None
         where: list[str] = []
         try:

@@ -120,13 +120,13 @@ class ProcessPool:
     def give(self, process: PoolProcess) -> None:
         """Returns a process to the pool after its job, or retires it."""
         process.jobs += 1
-        if self._is_used_up(process):
+        if self._needs_recycling(process):
             self._leave(process)
             self._in_background(process.end(RETIRE_SECONDS))
         else:
             self._put_back(process)
 
-    def _is_used_up(self, process: PoolProcess) -> bool:
+    def _needs_recycling(self, process: PoolProcess) -> bool:
         limits = self._tools.recycling
         if 0 < limits.jobs_max <= process.jobs:
             return True

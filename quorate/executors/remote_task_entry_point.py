@@ -29,7 +29,7 @@ NO_STEPS = (
 )
 
 
-class WorkerHere:
+class InProcessWorker:
     """Plays the worker's part of the process protocol, within the same process."""
 
     def __init__(self, link: socket.socket, job: Attached) -> None:
@@ -119,7 +119,7 @@ class WorkerHere:
 def main() -> int:
     module, name = sys.argv[1:]
     ours, theirs = socket.socketpair()
-    here = WorkerHere(ours, attach())
+    here = InProcessWorker(ours, attach())
     signal.signal(signal.SIGTERM, here.stop)
     thread = threading.Thread(target=here.serve, args=(module, name), daemon=True)
     thread.start()

@@ -47,4 +47,4 @@ async def declare(app: Scheduler, client: Client) -> None:
                 reaction.name,
                 error,
             )
-    await declaration_sync._bring_templates(app, client)
+    await declaration_sync._sync_templates(app, client)

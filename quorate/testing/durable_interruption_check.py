@@ -26,7 +26,7 @@ from .memory_step_store import MemoryStore
 from .mocked_steps import Diverged, Replay, Script
 from .run_single_attempt import run_attempt
 from .stub_context import ContextStub, HasLeft, NotDurable
-from .user_code_locations import Chances, keeping_origins
+from .user_code_locations import NondeterminismDetector, keeping_origins
 
 if TYPE_CHECKING:
     from ..application.tasks import Task
@@ -112,7 +112,7 @@ class Interruptions:
                 )
             for snapshot in _spread(store.snapshots):
                 await self._interrupt(snapshot)
-            await self._leave_at_waits(store.snapshots[0].store)
+            await self._suspend_at_waits(store.snapshots[0].store)
         return self._expected
 
     async def _run(self, stub: ContextStub) -> Outcome:
@@ -152,7 +152,7 @@ class Interruptions:
         stub = self._next(self._stub, snapshot.store.copy())
         outcome = await self._end_of(stub, when)
         if difference := self._difference(outcome, stub.recorder.script, snapshot.store):
-            sources = Chances()
+            sources = NondeterminismDetector()
             with sources.watch():
                 await self._end_of(self._next(self._stub, snapshot.store.copy()), when)
             raise NotDurable(_explained(self._task.name, when, difference, sources.found))
@@ -195,7 +195,7 @@ class Interruptions:
         asked = self._whole.asked.get(key)
         return repr(names.shown(key)) + (f" ({asked.place})" if asked and asked.place else "")
 
-    async def _leave_at_waits(self, store: SavedStore) -> None:
+    async def _suspend_at_waits(self, store: SavedStore) -> None:
         """Suspends and resumes the function at every wait, as a worker does for long waits."""
         store = store.copy()
         store.idle = "leave"

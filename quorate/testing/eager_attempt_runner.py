@@ -262,7 +262,7 @@ class Run:
     def check_mailbox(self) -> None:
         """Delivers a new message. A function that restarts after each message is not stuck."""
         self._postponed = 0
-        if not self._has_ended and self._store.hear_of_message():
+        if not self._has_ended and self._store.deliver_messages():
             self.is_away = False
 
     @property
@@ -308,7 +308,7 @@ def _begin(function: Any, arguments: dict[str, Any], context: ContextStub) -> An
             return function(**arguments)
     finally:
         CURRENT.reset(token)
-        context.recorder.tell_end()
+        context.recorder.raise_if_ended()
 
 
 class EagerStore(MemoryStore):
@@ -347,7 +347,7 @@ class EagerStore(MemoryStore):
             self._loop, self._listeners, self.away_seconds = None, [], move.seconds
         return answer
 
-    def hear_of_message(self) -> bool:
+    def deliver_messages(self) -> bool:
         """Delivers new messages. Returns whether an open receive got one."""
         loop = self._loop
         if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():

@@ -28,7 +28,7 @@ import msgspec
 from ..application.attempts.exception_reports import text_of
 from ..application.durable.calls_from_sync_functions import in_thread
 from ..application.find_scheduler_in_app import FrameworkScheduler
-from ..clients import payloads, secret
+from ..clients import payloads, secret_reference
 from ..clients.batching import submit_all
 from ..clients.client import Client
 from ..clients.connection.url_paths import path_of
@@ -563,7 +563,7 @@ class FakeCluster:
         job.status = STATUS[view.state]
         job.attempt = 0 if job.name in self._results else view.attempt  # the task has not run
         request = b'{"payload":%b}' % (split_origin(view.payload)[0] or b"null")
-        job.payload = msgspec.json.decode(secret.adopted(request))["payload"]
+        job.payload = msgspec.json.decode(secret_reference.adopted(request))["payload"]
         job.error_type, job.error_message = view.error_type or None, view.error_message or None
         if job.status == "completed":
             job.error_type = job.error_message = None
@@ -749,7 +749,7 @@ class FakeCluster:
         for request, job_id in reversed(undos):
             view = self._get("jobs", job_id).json()
             ended = {name: view[name] for name in EndedJob.__struct_fields__ if name in view}
-            fields = msgspec.json.decode(secret.resolved(request.to_json()))
+            fields = msgspec.json.decode(secret_reference.resolved(request.to_json()))
             fields["payload"] = {**(fields.get("payload") or {}), "job": ended}
             self._send("POST", "/v1/jobs", ["jobs"], {}, JSON, msgspec.json.encode(fields))
 

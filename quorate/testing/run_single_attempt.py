@@ -45,7 +45,7 @@ async def run_alone(work: Coroutine[Any, Any, Any], stub: ContextStub) -> Any:
                 variable.set(value)  # The test may read the variable afterwards.
         if recorder.ending:
             await asyncio.wait(recorder.ending, timeout=END_SECONDS)
-        recorder.tell_end()
+        recorder.raise_if_ended()
 
 
 async def _awaited(work: Coroutine[Any, Any, Any]) -> Any:

@@ -77,7 +77,7 @@ class RecordingPort:
     def save_checkpoint(self, context: Context, state: bytes) -> None:
         self.checkpoints.append(state)
 
-    def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
+    def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         if text is not None:
             self.pieces.append(msgspec.json.decode(text))
         return DONE
@@ -108,7 +108,7 @@ class RecordingPort:
             )
             self._end(context, tasks)
 
-    def tell_end(self) -> None:
+    def raise_if_ended(self) -> None:
         """Raises the exception that ended the attempt, even if the function caught the
         cancellation."""
         if self.problem is not None:

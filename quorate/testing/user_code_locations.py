@@ -67,7 +67,7 @@ def note_submission(name: str) -> None:
         recorder.submitted.append(f"{calling_place()} submits {name!r}")
 
 
-class Chances:
+class NondeterminismDetector:
     """Finds calls between steps that read the clock or draw random numbers."""
 
     def __init__(self) -> None:

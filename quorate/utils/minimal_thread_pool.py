@@ -131,7 +131,7 @@ class JobThreads:
                 self._idle.pop().release()
 
 
-async def run_apart(function: Callable[[], T]) -> T:
+async def run_in_daemon_thread(function: Callable[[], T]) -> T:
     """Runs a function in a new daemon thread and returns its result. Unlike with
     `asyncio.to_thread`, the program can exit while the function runs."""
     threads = JobThreads()

@@ -13,9 +13,9 @@ from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, Wa
 
 IDS_MAX = 10_000
 # This response header says that all nodes accept compact batches, which state common options once.
-TAKES_HEADER, TAKES_ALIKE = "X-Quorate-Takes", "alike"
-SENT_ALIKE = b'{"like":'  # The start of a compact batch.
-ALIKE_BYTES_MAX = 512 << 10  # A node parses it without yielding.
+TAKES_HEADER, TAKES_COMPACT_BATCH = "X-Quorate-Takes", "alike"
+COMPACT_BATCH_PREFIX = b'{"like":'  # The start of a compact batch.
+COMPACT_BATCH_BYTES_MAX = 512 << 10  # A node parses it without yielding.
 COMMON_BYTES_MAX = 1 << 10  # Otherwise a short request could store a lot of data.
 EarlierUndo = Annotated[
     Annotated[str, Meta(pattern="^[0-9]{1,16}$")] | None,
@@ -81,7 +81,7 @@ class BulkRetryRequest(BulkRequest):
 NOT_ASKED = ("schedule_id", "older_than_seconds")
 
 
-def _asks_too_much(request: Any) -> Broken | None:
+def _unsupported_filter(request: Any) -> Broken | None:
     wanted = request.filter
     if wanted is None or all(getattr(wanted, name) is None for name in NOT_ASKED):
         return None
@@ -97,7 +97,7 @@ class StatusRequest(BulkRequest):
     RULES = Rules(
         *BulkRequest.RULES.all,
         Rule(
-            _asks_too_much,
+            _unsupported_filter,
             lambda kind: unless({"filter": unless(left_out(JobFilterRequest, *NOT_ASKED))}),
         ),
     )

@@ -23,7 +23,7 @@ GroupId = Annotated[
 FILTERS = ("queue", "name", "tag", "error", "group", "before", "metadata", "description")
 
 
-def _fits_all(request: Any) -> Broken | None:
+def _matches_everything(request: Any) -> Broken | None:
     # An empty string matches every error.
     if request not in (DeadFilterRequest(), DeadFilterRequest(error="")):
         return None
@@ -33,7 +33,7 @@ def _fits_all(request: Any) -> Broken | None:
 class DeadFilterRequest(Request):
     """Selects the dead letters that match all given fields."""
 
-    RULES = Rules(Rule(_fits_all, any_given(*FILTERS).schema))
+    RULES = Rules(Rule(_matches_everything, any_given(*FILTERS).schema))
 
     queue: Label | None = None
     name: Label | None = None

@@ -81,7 +81,7 @@ DelayMax = Annotated[
 ]
 
 
-def _waits_twice(request: Any) -> Broken | None:
+def _conflict_with_dependencies(request: Any) -> Broken | None:
     if request.on_conflict in ("reject", "return", "replace", "cache") or not request.depends_on:
         return None
     told = (
@@ -101,7 +101,7 @@ class JobRequest(Request, gc=False):
         not_both("expires_at", "queue_timeout_seconds"),
         needs("unique_ttl_seconds", "unique_key", "unique_ttl_seconds needs a unique_key"),
         needs("delay_max_seconds", "unique_key", "delay_max_seconds needs a unique_key"),
-        Rule(_waits_twice, silent, "depends_on"),
+        Rule(_conflict_with_dependencies, silent, "depends_on"),
         needs(
             "timezone",
             "schedule",

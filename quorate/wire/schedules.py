@@ -22,9 +22,9 @@ from .parsing.job_fields import (
     Timeout,
 )
 from .parsing.schedule_fields import (
-    SAYS_WHEN,
     SCHEDULE_ID,
     SCHEDULE_ID_RULE,
+    TIMING_RULES,
     OverlapPolicy,
     ScheduleFields,
 )
@@ -61,7 +61,7 @@ class ScheduleRequest(ScheduleFields, forbid_unknown_fields=True, kw_only=True):
 class PreviewRequest(ScheduleRequest, forbid_unknown_fields=True, kw_only=True):
     """A schedule definition to preview without storing it. The job's fields may be omitted."""
 
-    RULES = Rules(GOOD_ID, *SAYS_WHEN)
+    RULES = Rules(GOOD_ID, *TIMING_RULES)
 
     after: Instant | None = None
     count: Count = COUNT_DEFAULT

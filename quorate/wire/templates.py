@@ -243,7 +243,7 @@ class ActivatedTemplate(TemplateView):
     more: bool = False
 
 
-def with_more(before: ActivatedTemplate, part: ActivatedTemplate) -> ActivatedTemplate:
+def add_activation_counts(before: ActivatedTemplate, part: ActivatedTemplate) -> ActivatedTemplate:
     """Adds up the counts of two consecutive activation responses."""
     return replace(
         part,

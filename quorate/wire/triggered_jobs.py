@@ -21,7 +21,7 @@ EventName = Annotated[
 KEYLESS: Schema = {
     "properties": {"on_conflict": {"const": "in_order"}, "delay_max_seconds": NULL},
 }
-TOLD = (
+PAYLOAD_IS_EVENT = (
     "the job's payload is the event itself: name a task, and give neither a payload nor a command"
 )
 
@@ -30,8 +30,8 @@ def _has_another_payload(request: Any) -> Broken | None:
     if request.name is UNSET:
         return "/name", "this field is required"
     if request.command is not None:
-        return "/command", TOLD
-    return None if request.payload is UNSET else ("/payload", TOLD)
+        return "/command", PAYLOAD_IS_EVENT
+    return None if request.payload is UNSET else ("/payload", PAYLOAD_IS_EVENT)
 
 
 def _has_no_key(request: Any) -> Broken | None:

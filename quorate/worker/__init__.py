@@ -80,7 +80,7 @@ DEFAULT_SLOTS = 16
 # `docker stop` kills after 10 s. By then the grace period is over and the remaining jobs are handed
 # back.
 DEFAULT_GRACE_SECONDS = 5.0
-WIND_UP_SECONDS = 3.5  # for all steps after the grace period
+SHUTDOWN_SECONDS = 3.5  # for all steps after the grace period
 HAND_BACK_SECONDS = 2.5  # a command may take 2 s from SIGTERM to SIGKILL
 DELIVER_SECONDS = 5.0  # for delivering the last results, if that much time is left
 LAST_SECONDS = 0.5  # the minimum for each final step
@@ -327,7 +327,7 @@ class Worker:
         runner.fill, runner.keep = outputs.fill, outputs.keep
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
-        self._expect_hanging(runner, watchdog)
+        self._watch_for_hangs(runner, watchdog)
         self._parts = LinkParts(
             self.nodes,
             Identity(self.name, self.slots, self.queues, sorted(executors), self.labels),
@@ -353,7 +353,7 @@ class Worker:
         )
         parts: list[asyncio.Future[Any]] = [loop.create_task(each) for each in beside_jobs]
         link_task = loop.create_task(link.run())
-        leave_task = loop.create_task(self._leave_on_stop(link, runner, outbox, tools))
+        leave_task = loop.create_task(self._shut_down_on_stop(link, runner, outbox, tools))
         abort_task = loop.create_task(self._abort.wait())
         parts += [link_task, leave_task, abort_task, outputs.sweeping()]
         try:
@@ -491,12 +491,12 @@ class Worker:
         self.restarts = self.needs_restart = False  # A signal asks for an exit, not a restart.
         self.stop()
 
-    def _expect_hanging(self, runner: Runner, watchdog: Watchdog) -> None:
+    def _watch_for_hangs(self, runner: Runner, watchdog: Watchdog) -> None:
         runner.on_hung = self._on_hung
         if self.restarts:
             watchdog.on_turn = partial(self._check_descriptors, Descriptors(), runner)
             watchdog.last_stop_at = runner.last_stop_at
-            runner.works_until = watchdog.works_until
+            runner.extend_deadline = watchdog.extend_deadline
 
     def _on_hung(self, run: RunningAttempt) -> None:
         """Handles a job that cannot be stopped: restarts the program if allowed, else abandons the
@@ -505,21 +505,21 @@ class Worker:
             assert self._runner is not None
             self._runner.abandon(run)
         else:
-            self._leave_to_restart("because a job hangs and cannot be stopped")
+            self._stop_to_restart("because a job hangs and cannot be stopped")
 
     def _check_descriptors(self, descriptors: Descriptors, runner: Runner) -> None:
         if descriptors.are_lost(lambda: runner.running):
-            self._leave_to_restart(
+            self._stop_to_restart(
                 "because tasks have used up its file descriptors and left them open"
             )
 
-    def _leave_to_restart(self, why: str) -> None:
+    def _stop_to_restart(self, why: str) -> None:
         if not self._stop.is_set():
             self.needs_restart = True
             logger.error("the worker is shutting down to restart, %s", why)
             self.stop()
 
-    async def _leave_on_stop(
+    async def _shut_down_on_stop(
         self, link: Link, runner: Runner, outbox: ReportQueue, tools: Tools
     ) -> None:
         await self._stop.wait()
@@ -544,7 +544,7 @@ class Worker:
     def left_seconds(self) -> float:
         """Returns the seconds until the worker, and its program, must have exited."""
         if not self._leave_by:
-            return WIND_UP_SECONDS
+            return SHUTDOWN_SECONDS
         return max(self._leave_by - asyncio.get_running_loop().time(), LAST_SECONDS)
 
     async def _finish(self, runner: Runner) -> bool:
@@ -554,7 +554,7 @@ class Worker:
         idle, hurry = loop.create_task(runner.wait_idle()), loop.create_task(self._hurry.wait())
         try:
             await asyncio.wait((idle, hurry), return_when=asyncio.FIRST_COMPLETED)
-            self._leave_by = loop.time() + self.grace_seconds + WIND_UP_SECONDS
+            self._leave_by = loop.time() + self.grace_seconds + SHUTDOWN_SECONDS
             self.on_hurry()
             return await within(asyncio.shield(idle), self.grace_seconds)
         finally:

@@ -16,7 +16,7 @@ from .frame_decoding import Key
 
 log = logging.getLogger("quorate.worker")
 
-TELL_SECONDS = 20.0
+REPORT_SECONDS = 20.0
 
 
 class CostReporter:
@@ -24,7 +24,7 @@ class CostReporter:
     effect."""
 
     def __init__(self, nodes: list[str], credentials: Credentials) -> None:
-        self._transport = Transport(nodes, retry_seconds=TELL_SECONDS, credentials=credentials)
+        self._transport = Transport(nodes, retry_seconds=REPORT_SECONDS, credentials=credentials)
         self.in_flight: dict[Key, set[asyncio.Task[None]]] = {}
 
     def report(self, key: Key, name: str, amount: int) -> None:
@@ -35,7 +35,7 @@ class CostReporter:
     async def wait_sent(self, key: Key) -> None:
         """Waits until the reports of this attempt have been sent."""
         if tasks := self.in_flight.pop(key, None):
-            await asyncio.wait(tasks, timeout=TELL_SECONDS)
+            await asyncio.wait(tasks, timeout=REPORT_SECONDS)
 
     async def _report_use(self, key: Key, name: str, amount: int) -> None:
         job_id, attempt = key

@@ -23,7 +23,7 @@ from ..application.attempts.exception_reports import (
 from ..application.durable.unawaited_calls import cause_of
 from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
-from ..executors.base import NeverBegun, ProcessCrashed
+from ..executors.base import NeverStarted, ProcessCrashed
 from .frame_decoding import Key
 from .report_queue import ReportQueue
 from .running_attempt import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, RunningAttempt
@@ -51,7 +51,7 @@ class OutcomeReporter:
         reason = run.stop_reason
         if reason in (CANCELLED, STALE, LEFT):
             return
-        if reason == TIMEOUT and isinstance(error, NeverBegun):
+        if reason == TIMEOUT and isinstance(error, NeverStarted):
             logger.info(
                 "job %d (%s) is handed back to the cluster without using a retry: %s",
                 run.key[0],
@@ -74,7 +74,7 @@ class OutcomeReporter:
 
     def hand_back(self, run: RunningAttempt, error: BaseException | None = None) -> None:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
-        is_begun = run.started and not isinstance(error, NeverBegun)
+        is_begun = run.started and not isinstance(error, NeverStarted)
         if not is_begun or "shutdown" in run.kind.executor.repeats:
             self._outbox.released(run.key)
             return

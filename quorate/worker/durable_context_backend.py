@@ -10,7 +10,7 @@ from contextvars import Context as Variables
 from typing import Any
 
 from ..application.attempts.exception_reports import text_of
-from ..application.context import CROWD, WAITING_MAX, Context
+from ..application.context import MANY_WAITING_JOBS, WAITING_MAX, Context
 from ..application.durable.step_store_interface import IN_THREAD, LOST, NoStore, Store
 from ..application.durable.sync_context import SyncContext
 from ..errors import BeginAgain, QuorateError
@@ -69,7 +69,7 @@ class FunctionPort(JobPort):
     def is_full(self) -> bool:
         """Whether idle functions should be suspended, to keep room for waiting jobs that cannot
         be."""
-        return len(self._waiting) > WAITING_MAX - CROWD
+        return len(self._waiting) > WAITING_MAX - MANY_WAITING_JOBS
 
     def hurry_functions(self) -> None:
         """Suspends the idle durable functions, because the worker is shutting down."""

@@ -64,12 +64,12 @@ class StepOutbox:
         self._begun: dict[int, list[Beginning]] = {}
 
     @property
-    def has_news(self) -> bool:
+    def has_unsent(self) -> bool:
         """Whether there is anything to send."""
         return bool(self._ready or self._new)
 
     @property
-    def is_owed(self) -> bool:
+    def has_unacknowledged(self) -> bool:
         """Whether any frame is unacknowledged."""
         return bool(self._unacked or self._begun)
 

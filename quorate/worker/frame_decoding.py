@@ -23,7 +23,7 @@ from ..wire.frames import (
 from ..wire.frames.from_node import KNOWN, Incoming
 from ..wire.parsing.trace_ids import TRACES
 
-SPOKEN = [
+CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
     STEPS, USAGE,
 ]  # fmt: skip

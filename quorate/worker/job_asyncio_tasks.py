@@ -154,7 +154,7 @@ class JobTasks(FunctionPort):
             log = None if run.created_context is None else run.log_text()
             self._outbox.done(run.key, output, log, frees_slot=self.accepting)
         else:
-            self._end_badly(run, output, error)
+            self._end_with_error(run, output, error)
         if begun_at:
             self._outcomes.notify_watchers(run, error, self._loop.time() - begun_at)
         del self._running[run.key]
@@ -163,7 +163,7 @@ class JobTasks(FunctionPort):
         if self._changed is not None:
             self._changed.set()
 
-    def _end_badly(
+    def _end_with_error(
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None
     ) -> None:
         """Reports an attempt that has failed or was stopped, and frees its slot."""

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from ..application.context import CROWD, WAITING_MAX, Context
+from ..application.context import MANY_WAITING_JOBS, WAITING_MAX, Context
 from ..application.durable.stream_chunks import DONE, ChunkBuffer
 from .actual_cost_reporting import CostReporter
 from .report_queue import ReportQueue
@@ -64,7 +64,7 @@ class JobPort:
         """Queues a live log line; from any thread."""
         self._on_loop(lambda: self._outbox.log(context.key, text))
 
-    def send_piece(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
+    def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Queues a stream chunk. If the buffer is full, a thread blocks here, and a caller on the
         event loop gets an awaitable."""
         sending = self._outbox.pieces.of(context.key, self._on_loop)
@@ -86,8 +86,8 @@ class JobPort:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether at least CROWD jobs are waiting. Any thread may read it."""
-        return len(self._waiting) >= CROWD
+        """Whether at least MANY_WAITING_JOBS jobs are waiting. Any thread may read it."""
+        return len(self._waiting) >= MANY_WAITING_JOBS
 
     def _wait(self, key: Key, more: int) -> None:
         before = len(self._waiting)

@@ -18,7 +18,7 @@ class JobLease:
         self._last_frame_at = 0.0
         self._lapsed_at = -math.inf  # the end of the last silence that was too long
 
-    def heard(self, at: float) -> None:
+    def note_frame(self, at: float) -> None:
         """Notes that a frame has arrived. The node may have sent it long ago."""
         if at - self._last_frame_at > self._doubt_seconds:
             self._lapsed_at = at

@@ -28,7 +28,7 @@ from ..clients.resources.locks import Locks
 from ..clients.response_types import read
 from ..clients.transport import Transport
 from ..errors import Conflict, NotFound, QuorateError
-from ..utils.minimal_thread_pool import run_apart
+from ..utils.minimal_thread_pool import run_in_daemon_thread
 from ..wire.large_value_store import (
     FILES_MAX,
     JOBS_MAX,
@@ -154,15 +154,15 @@ class StoreSweeper:
 
     async def _fill(self, index: StoreIndex) -> None:
         names = self._outputs.names()
-        while some := await run_apart(lambda: [*islice(names, NAMES_AT_ONCE)]):
+        while some := await run_in_daemon_thread(lambda: [*islice(names, NAMES_AT_ONCE)]):
             began = time.monotonic()
-            await run_apart(partial(index.add, some))
+            await run_in_daemon_thread(partial(index.add, some))
             await _rest(began)
-        await run_apart(index.order)
+        await run_in_daemon_thread(index.order)
 
     async def _find_forgotten(self, index: StoreIndex) -> None:
         last = 0
-        while ids := await run_apart(partial(index.jobs_after, last, JOBS_MAX)):
+        while ids := await run_in_daemon_thread(partial(index.jobs_after, last, JOBS_MAX)):
             body = StoredJobsRequest([str(job_id) for job_id in ids])
             answer = await self._ask("POST", "/jobs", body, StoredJobsAnswer)
             if not answer.complete:
@@ -171,21 +171,23 @@ class StoreSweeper:
                     "files are still needed"
                 )
             forgotten = [int(job_id) for job_id in answer.forgotten]
-            await run_apart(partial(index.forget, forgotten))
+            await run_in_daemon_thread(partial(index.forget, forgotten))
             last = ids[-1]
 
     async def _remove(self, index: StoreIndex, claimed_by: int) -> SweepResult:
         removed, wanted, last = 0, 0, ""
-        while files := await run_apart(partial(index.free_after, last, FILES_MAX, claimed_by)):
+        while files := await run_in_daemon_thread(
+            partial(index.free_after, last, FILES_MAX, claimed_by)
+        ):
             answer = await self._ask("POST", "/files", StoredFilesRequest(files), StoredFilesAnswer)
             used, last = set(answer.used), files[-1]
             unused = [file_id for file_id in files if file_id not in used]
-            names = await run_apart(partial(index.names_of, unused))
+            names = await run_in_daemon_thread(partial(index.names_of, unused))
             wanted += len(names)
             for start in range(0, len(names), REMOVED_AT_ONCE):
                 await self._keep_lock()
                 some = names[start : start + REMOVED_AT_ONCE]
-                removed += await run_apart(partial(self._outputs.remove, some))
+                removed += await run_in_daemon_thread(partial(self._outputs.remove, some))
         return SweepResult(removed, wanted - removed)
 
     async def _ask(self, method: str, path: str, body: object, kind: type[T]) -> T:

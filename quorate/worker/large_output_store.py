@@ -19,7 +19,7 @@ from ..clients.payloads import FilledPayload
 from ..clients.response_types import read
 from ..clients.texts.secret_masking import Mask
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
-from ..utils.minimal_thread_pool import run_apart
+from ..utils.minimal_thread_pool import run_in_daemon_thread
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.parsing.trace_context_in_payload import MARK as ORIGIN_MARK
 from ..wire.workers import OutputLimitAnswer
@@ -38,7 +38,7 @@ ANSWER_SECONDS = 10.0  # how long a starting worker waits for the store
 
 
 NO_ANSWER = "the store of large outputs gives no answer"
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
 AGAIN_SECONDS = 10.0  # the delay of a deferred job
 
@@ -113,7 +113,7 @@ async def require_store(outputs: LargeOutputs) -> None:
         return
     try:
         async with asyncio.timeout(ANSWER_SECONDS):
-            await run_apart(outputs.require_writable)
+            await run_in_daemon_thread(outputs.require_writable)
     except (Unavailable, TimeoutError) as error:
         message = str(error) or "the store of large outputs gives no answer"
         logger.warning("%s; jobs that need the store are tried again until it answers", message)
@@ -166,7 +166,7 @@ class StoreOutage:
         try:
             async with asyncio.timeout(_wait_limit_seconds()), self._asking:
                 while self.is_on:
-                    await asyncio.sleep(LOOK_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
                     with suppress(Unavailable):
                         return await self._ask(work)
         except TimeoutError:
@@ -175,7 +175,7 @@ class StoreOutage:
 
     async def _ask(self, work: Callable[[], T]) -> T:
         try:
-            found = await run_apart(work)
+            found = await run_in_daemon_thread(work)
         except Unavailable as error:
             if not self.is_on:
                 logger.warning("%s; jobs that need the store of large outputs wait", error.message)
@@ -192,5 +192,5 @@ def _wait_limit_seconds() -> float:
     timeout."""
     get_context = CURRENT.get(None)
     stop_at = get_context().stop_at if get_context is not None else 0.0
-    left = stop_at - time.monotonic() - LOOK_SECONDS if stop_at else HOLD_SECONDS
+    left = stop_at - time.monotonic() - POLL_SECONDS if stop_at else HOLD_SECONDS
     return min(left, HOLD_SECONDS)

@@ -19,7 +19,7 @@ SECOND_OPINION_SECONDS = 1.0
 OUT_OF_REACH_SECONDS = 30.0
 
 
-class Way(NamedTuple):
+class Route(NamedTuple):
     """A route to the leader. If `url` differs from `leader`, the leader is unreachable from here,
     and the node at `url` relays the stream."""
 
@@ -43,11 +43,11 @@ class LeaderFinder:
         self.session: aiohttp.ClientSession | None = None
         self._out_of_reach: dict[str, float] = {}  # unreachable leaders, and when to try each again
 
-    async def leader(self) -> Way:
+    async def leader(self) -> Route:
         """Returns a route to the leader. Raises LinkLost if no node answers."""
         hint, self.hint = self.hint, None
         if hint and not self._is_out_of_reach(hint) and hint not in self.addresses.superseded:
-            return Way(hint, hint)
+            return Route(hint, hint)
         reachable: str | None = None
         asked = self._in_turn()
         for node in asked:
@@ -57,7 +57,7 @@ class LeaderFinder:
                 continue
             if leader is not None:
                 is_relayed = leader != node.rstrip("/") and self._is_out_of_reach(leader)
-                return Way(node.rstrip("/") if is_relayed else leader, leader)
+                return Route(node.rstrip("/") if is_relayed else leader, leader)
             reachable = node
         if reachable is None:
             raise LinkLost(
@@ -65,7 +65,7 @@ class LeaderFinder:
                 "as a current Quorate node"
             )
         # This node knows no leader, but may have become the leader when the worker connects.
-        return Way(reachable, reachable)
+        return Route(reachable, reachable)
 
     def missed(self, leader: str) -> None:
         """Marks the leader's advertised address as unreachable for a while."""

@@ -109,7 +109,7 @@ class PollLink:
             on_trouble=self._outage_log.met,
             credentials=parts.credentials,
         )
-        self._pieces = ChunkPoster(parts.outbox.pieces, parts.outbox.mask.json, self._put_pieces)
+        self._pieces = ChunkPoster(parts.outbox.pieces, parts.outbox.mask.json, self._put_chunks)
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
         self._reports = asyncio.Semaphore(REPORTS_AT_ONCE)
@@ -386,7 +386,7 @@ class PollLink:
                 error,
             )
 
-    async def _put_pieces(self, job_id: int, said: PiecesRequest) -> PiecesAnswer:
+    async def _put_chunks(self, job_id: int, said: PiecesRequest) -> PiecesAnswer:
         path, body = f"/v1/jobs/{job_id}/pieces", msgspec.json.encode(said)
         return read((await self._transport.request("PUT", path, body)).body, PiecesAnswer)
 

@@ -98,9 +98,11 @@ class ReportQueue:
         self._emptied: asyncio.Event | None = None
 
     @property
-    def is_owed(self) -> bool:
+    def has_unacknowledged(self) -> bool:
         """Whether any sent frame is unacknowledged."""
-        return bool(self._unacked) or self.pieces.is_owed or self.steps.is_owed
+        return (
+            bool(self._unacked) or self.pieces.has_unacknowledged or self.steps.has_unacknowledged
+        )
 
     # -- filling -------------------------------------------------------------------------------
 
@@ -220,7 +222,7 @@ class ReportQueue:
     def frames(self) -> list[bytes]:
         """Returns everything queued as encoded frames. Results stay held until `ack`."""
         self.wake.clear()
-        frames = [*self.steps.frames(self._next_number)] if self.steps.has_news else []
+        frames = [*self.steps.frames(self._next_number)] if self.steps.has_unsent else []
         if self.checkpoints and self.takes_checkpoints:
             pending = self.checkpoints.take(self.held)
             for start in range(0, len(pending), CHECKPOINTS_AT_ONCE):

@@ -28,9 +28,9 @@ from .running_attempt import (
     CANCELLED,
     RELEASED,
     STALE,
+    STOP_REASONS,
     STOPPED,
     TIMEOUT,
-    TOLD,
     RunningAttempt,
     SharedJobData,
 )
@@ -39,7 +39,7 @@ logger = logging.getLogger("quorate.worker")
 
 SWEEP_SECONDS = 0.05  # precision of timeouts
 COOPERATIVE_SECONDS = 2.0  # how long a job that was asked to stop has before it is interrupted
-STUBBORN_SECONDS = 5.0  # between further interruptions
+REINTERRUPT_SECONDS = 5.0  # between further interruptions
 HUNG_SECONDS = 30.0  # A job that still runs so long after its stop counts as hung.
 BLOCKED_SECONDS = 1.0
 HAND_OVER_SECONDS = 2.0  # If the loop is blocked so long, unstarted jobs are handed back.
@@ -70,7 +70,7 @@ class Runner(JobTasks):
         self._blocker = ""  # the name of the task that the alarm found blocking the loop
         self._is_releasing = False  # The worker is handing all of its jobs back.
         self.on_hung: Callable[[RunningAttempt], None] = self.abandon
-        self.works_until: Callable[[float], None] = lambda _: None  # receives new deadlines
+        self.extend_deadline: Callable[[float], None] = lambda _: None  # receives new deadlines
 
     def guard_loop(self, hand_over: Callable[[list[Key]], None]) -> None:
         """Enforces timeouts even on coroutines that block the loop. `hand_over` receives the
@@ -150,7 +150,7 @@ class Runner(JobTasks):
             timeout_ms = executor.fallback_timeout_ms
         stop_at = self._loop.time() + timeout_ms / 1000 if timeout_ms else 0.0
         self._next_stop_at = min(self._next_stop_at, stop_at or math.inf)
-        self.works_until(stop_at or math.inf)
+        self.extend_deadline(stop_at or math.inf)
         has_references = any_has(filter(None, payloads), *MARKS)
         kind = SharedJobData(
             options.name,
@@ -235,7 +235,7 @@ class Runner(JobTasks):
         run.stop_reason = reason
         run.stop_since = run.insisted_at = self._loop.time()
         self._stopping[run.key] = run
-        return run.context().request_stop(TOLD[reason])
+        return run.context().request_stop(STOP_REASONS[reason])
 
     def _interrupt(self, run: RunningAttempt) -> None:
         """Cancels the task once, because a second cancellation would cut its clean-up short.
@@ -274,7 +274,7 @@ class Runner(JobTasks):
                 run.is_late = True
                 self._outbox.overrun(run.key)
                 self._interrupt(run)
-            elif now - run.insisted_at >= STUBBORN_SECONDS:
+            elif now - run.insisted_at >= REINTERRUPT_SECONDS:
                 self._interrupt_again(run, now)
         if now >= self._next_stop_at:
             self._stop_timed_out(now)

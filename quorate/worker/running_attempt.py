@@ -21,7 +21,7 @@ CANCELLED, TIMEOUT, RELEASED, STALE = "cancelled", "timeout", "released", "stale
 LEFT = "left"  # The durable function is suspended, and the cluster knows it.
 STOPPED = "stopped"  # Another run waits for this one to end, so its end is not reported early.
 # The value of `ctx.stop_reason` for each reason.
-TOLD: dict[str, StopReason] = {
+STOP_REASONS: dict[str, StopReason] = {
     CANCELLED: "cancelled",
     STOPPED: "cancelled",
     TIMEOUT: "timeout",

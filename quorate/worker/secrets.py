@@ -18,7 +18,7 @@ from .frame_decoding import Key
 ASK_SECONDS = 20.0
 AGAIN_SECONDS = 5.0
 # Tells the node that this worker's `http` task does not expand quoted text in a URL.
-KNOWS_SPELLINGS = {markers.HEADER: markers.VERBATIM}
+VERBATIM_HEADERS = {markers.HEADER: markers.VERBATIM}
 
 
 class SecretMissing(NonRetryable):
@@ -43,7 +43,7 @@ class SecretReader:
         body = msgspec.json.encode(JobSecretsRequest(attempt))
         path = f"/v1/jobs/{job_id}/secrets"
         try:
-            answer = await self.transport.request("POST", path, body, headers=KNOWS_SPELLINGS)
+            answer = await self.transport.request("POST", path, body, headers=VERBATIM_HEADERS)
         except NotFound as error:
             if error.code == "unknown_secret":
                 raise SecretMissing(error.message) from None

@@ -45,7 +45,7 @@ class ChunkOutbox:
         return bool(self._by_key)
 
     @property
-    def is_owed(self) -> bool:
+    def has_unacknowledged(self) -> bool:
         """Whether any frame is unacknowledged."""
         return bool(self._unacked)
 

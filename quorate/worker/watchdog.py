@@ -20,7 +20,7 @@ from typing import Any
 
 from ..application.context import CURRENT
 from .running_attempt import RunningAttempt
-from .watchdog_process import CALL, CALLS_MAX, LOOKS_PER_TTL, NAME_BYTES, TTL_SECONDS
+from .watchdog_process import CALL, CALLS_MAX, CHECKS_PER_TTL, NAME_BYTES, TTL_SECONDS
 
 logger = logging.getLogger("quorate.worker")
 
@@ -119,10 +119,10 @@ class Watchdog:
         """Tells the watchdog periodically that the loop is responsive."""
         self._send_deadline(self.last_stop_at())
         self.on_turn()
-        pause = float(self._registration["ttl_seconds"]) / LOOKS_PER_TTL
+        pause = float(self._registration["ttl_seconds"]) / CHECKS_PER_TTL
         self._timer = asyncio.get_running_loop().call_later(pause, self._turn)
 
-    def works_until(self, stop_at: float) -> None:
+    def extend_deadline(self, stop_at: float) -> None:
         """Extends the deadline for new jobs at once, since they may block the loop before the next
         tick."""
         if stop_at > self._useful_until:

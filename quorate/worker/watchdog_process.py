@@ -32,13 +32,13 @@ else:
     from _json import make_scanner
 
 SILENT_SHARE = 0.25  # After this share of the TTL without a line, the loop counts as blocked.
-LOOKS_PER_TTL = 8
+CHECKS_PER_TTL = 8
 ANSWER_SECONDS = 2.0
 TERM_SECONDS = 1.0  # between SIGTERM and SIGKILL
 READ_BYTES = 64 * 1024
 TTL_SECONDS = 10.0
 # Checks are counted, not seconds, as the whole host may have been paused.
-USELESS_LOOKS = 3 * LOOKS_PER_TTL
+BLOCKED_CHECKS_MAX = 3 * CHECKS_PER_TTL
 CALLS_MAX = 1_000  # rows in the shared table of threads
 NAME_BYTES = 64
 # Thread, job, attempt, earlier failures, deadline and task name; see watchdog.py.
@@ -73,10 +73,10 @@ class WatchedWorker:
         self.turned_at = time.monotonic()  # when its loop was last responsive
         self.spoken_at = 0.0  # when the last heartbeat was sent for it
         self._useful_until = math.inf  # the latest deadline of its jobs, on the monotonic clock
-        self._useless_looks = 0  # in a row
+        self._blocked_checks = 0  # in a row
         self._calls = calls
         self._used_before: dict[int, int] = {}  # CPU time of its threads when the loop stopped
-        self._late_looks = 0  # in a row
+        self._late_checks = 0  # in a row
         self._rest = b""
         self._waiting: list[tuple[int, int]] = []  # attempts to hand back
 
@@ -99,14 +99,14 @@ class WatchedWorker:
         self.groups = message.get("groups", self.groups)
         self._useful_until = message.get("useful_until", self._useful_until)
 
-    def end_useless(self) -> None:
+    def kill_if_blocked(self) -> None:
         """Kills the worker if its loop is still blocked after all its jobs have timed out. A call
         into C may block the interpreter forever."""
         now = time.monotonic()
         is_blocked = now - self.turned_at > self.ttl_seconds * SILENT_SHARE
         is_useless = is_blocked and now > self._useful_until and not _is_stopped(self.pid)
-        self._useless_looks = self._useless_looks + 1 if is_useless else 0
-        if self._useless_looks == USELESS_LOOKS:
+        self._blocked_checks = self._blocked_checks + 1 if is_useless else 0
+        if self._blocked_checks == BLOCKED_CHECKS_MAX:
             print(
                 f"quorate: a task has held up the worker for {now - self.turned_at:.0f} s, beyond "
                 'the timeouts of all its jobs: killing it. Such a task needs kind="process"',
@@ -120,14 +120,14 @@ class WatchedWorker:
         that job is reported as failed."""
         now = time.monotonic()
         if now - self.turned_at < self.ttl_seconds * SILENT_SHARE or _is_stopped(self.pid):
-            self._used_before, self._late_looks = {}, 0
+            self._used_before, self._late_checks = {}, 0
             return
         used = _cpu_times(self.pid)
         before = self._used_before = self._used_before or used
         holder = max(used, key=lambda thread: used[thread] - before.get(thread, 0), default=0)
         job_id, attempt, failures, stop_at, name = self._call_of(holder)
-        self._late_looks = self._late_looks + 1 if 0 < stop_at < now else 0
-        if self._late_looks != USELESS_LOOKS:
+        self._late_checks = self._late_checks + 1 if 0 < stop_at < now else 0
+        if self._late_checks != BLOCKED_CHECKS_MAX:
             return
         task = name.rstrip(b"\0").decode(errors="replace")
         why = (
@@ -157,7 +157,7 @@ class WatchedWorker:
                     return row[1:]
         return 0, 0, 0, 0.0, b""
 
-    def speak_for(self) -> None:
+    def heartbeat_for_worker(self) -> None:
         """Sends a heartbeat for the worker if its loop is blocked."""
         now = time.monotonic()
         blocked_seconds = now - self.turned_at
@@ -274,7 +274,7 @@ def main() -> None:
     except (AttributeError, OSError):
         pass
     while os.getppid() == parent:
-        ready, _, _ = select.select(sources, (), (), watched.ttl_seconds / LOOKS_PER_TTL)
+        ready, _, _ = select.select(sources, (), (), watched.ttl_seconds / CHECKS_PER_TTL)
         if pipe in ready:
             data = os.read(pipe, READ_BYTES)
             if not data:
@@ -282,10 +282,10 @@ def main() -> None:
             watched.take(data)
         elif ready:
             break
-        watched.speak_for()
+        watched.heartbeat_for_worker()
         watched.hand_over()
         watched.end_with_late_call()
-        watched.end_useless()
+        watched.kill_if_blocked()
     watched.end_commands()
 
 

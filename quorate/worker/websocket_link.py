@@ -19,9 +19,9 @@ from ..wire import frames
 from ..wire.frames import from_node, from_worker
 from ..wire.parsing import trace_ids as traces
 from .connection_failure_logging import OutageLog
-from .frame_decoding import SPOKEN, decode
+from .frame_decoding import CAPABILITIES, decode
 from .function_wakeups import wake
-from .leader_finder import CONNECT_SECONDS, LeaderFinder, Way
+from .leader_finder import CONNECT_SECONDS, LeaderFinder, Route
 from .link_interface import KeyRefused, LinkLost, LinkParts
 from .worker_labels import labels_now
 
@@ -109,19 +109,19 @@ class StreamLink:
 
     # -- one connection ------------------------------------------------------------------------
 
-    async def _serve(self, way: Way) -> None:
+    async def _serve(self, route: Route) -> None:
         self._shown_key = self._parts.credentials.key()
-        socket = await self._connect(way)
+        socket = await self._connect(route)
         try:
-            await self._register(socket, way.url)
-            await self._converse(socket, way)
+            await self._register(socket, route.url)
+            await self._converse(socket, route)
         finally:
             self._parts.outbox.steps.close()
             self._close(socket)
 
-    async def _connect(self, way: Way) -> aiohttp.ClientWebSocketResponse:
+    async def _connect(self, route: Route) -> aiohttp.ClientWebSocketResponse:
         assert self._session is not None
-        url = way.url
+        url = route.url
         try:
             # A paused or unreachable node must not hold us: another one leads by now.
             async with asyncio.timeout(CONNECT_SECONDS):
@@ -130,20 +130,20 @@ class StreamLink:
                     protocols=(frames.SUBPROTOCOL,),
                     max_msg_size=FRAME_BYTES_MAX,
                     timeout=aiohttp.ClientWSTimeout(ws_close=1.0),
-                    headers={RELAY: "1"} if way.is_relayed else None,
+                    headers={RELAY: "1"} if route.is_relayed else None,
                 )
         except aiohttp.WSServerHandshakeError as error:
             if is_refused(error.status, error.headers):
                 raise KeyRefused(url) from error
             self._learn(error)
             if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
-                self._finder.missed(way.leader)
+                self._finder.missed(route.leader)
             raise LinkLost(
                 f"{url} refused the worker's WebSocket with HTTP status {error.status}: it is "
                 "not the leader, or not a Quorate node, or a proxy does not forward WebSockets"
             ) from error
         except (aiohttp.ClientError, TimeoutError, OSError):
-            self._finder.missed(way.leader)
+            self._finder.missed(route.leader)
             raise
 
     def _close(self, socket: aiohttp.ClientWebSocketResponse) -> None:
@@ -166,7 +166,7 @@ class StreamLink:
         offer = from_worker.Offer(
             slots=identity.slots, name=identity.name, queues=identity.queues, tasks=identity.tasks,
             labels=self._shown_labels, worker_id=identity.worker_id,
-            running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=SPOKEN,
+            running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=CAPABILITIES,
         )  # fmt: skip
         asked_at = asyncio.get_running_loop().time()
         await socket.send_bytes(frames.encode(from_worker.Register(offer)))
@@ -178,7 +178,7 @@ class StreamLink:
                 f"({type(answer).__name__})"
             )
         identity.worker_id = parts.runner.worker_id = answer.worker_id
-        parts.runner.trace_seed, parts.runner.trace_below = traces.told(answer.speaks)
+        parts.runner.trace_seed, parts.runner.trace_below = traces.from_capabilities(answer.speaks)
         self._ttl_seconds = max(0.3, answer.ttl_seconds)
         self._drain_sent = False
         self._registered = True
@@ -206,13 +206,13 @@ class StreamLink:
         )
         parts.on_registered()
 
-    async def _converse(self, socket: aiohttp.ClientWebSocketResponse, way: Way) -> None:
+    async def _converse(self, socket: aiohttp.ClientWebSocketResponse, route: Route) -> None:
         loop = asyncio.get_running_loop()
         parts = [
-            loop.create_task(self._read(socket, way.url)),
+            loop.create_task(self._read(socket, route.url)),
             loop.create_task(self._write(socket)),
-            loop.create_task(self._watch(way)),
-            loop.create_task(self._check_leader(way.leader)),
+            loop.create_task(self._watch(route)),
+            loop.create_task(self._check_leader(route.leader)),
         ]
         try:
             done, _ = await asyncio.wait(parts, return_when=asyncio.FIRST_COMPLETED)
@@ -232,7 +232,7 @@ class StreamLink:
                 f"the node closed the worker's stream (WebSocket close code {socket.close_code})"
             )
         self._received_at = asyncio.get_running_loop().time()
-        self._parts.outbox.steps.hold.heard(self._received_at)
+        self._parts.outbox.steps.hold.note_frame(self._received_at)
         try:
             frame = decode(message.data)
         except msgspec.MsgspecError as error:
@@ -306,7 +306,7 @@ class StreamLink:
                 await asyncio.sleep(GOODBYE_SECONDS)
                 return
 
-    async def _watch(self, way: Way) -> None:
+    async def _watch(self, route: Route) -> None:
         """Schedules heartbeats, and reconnects if the node is silent or the key, price or route
         changes."""
         loop = asyncio.get_running_loop()
@@ -318,7 +318,7 @@ class StreamLink:
                 raise LinkLost(
                     "the worker's price has changed at this hour: connecting again to report it"
                 )
-            if way.is_relayed and await self._finder.is_within_reach(way.leader):
+            if route.is_relayed and await self._finder.is_within_reach(route.leader):
                 raise LinkLost("the leader can be reached directly again: connecting to it")
             if loop.time() - self._received_at > self._ttl_seconds:
                 # A task may have blocked the loop; what arrived meanwhile must be read first.
@@ -345,8 +345,8 @@ class StreamLink:
         pause_s, owed, heard_at = DOUBT_SECONDS, False, 0.0
         while True:
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
-            is_silent = owed and outbox.is_owed and heard_at == self._received_at
-            owed, heard_at = outbox.is_owed, self._received_at
+            is_silent = owed and outbox.has_unacknowledged and heard_at == self._received_at
+            owed, heard_at = outbox.has_unacknowledged, self._received_at
             # A node sends a frame at least every third of the TTL.
             is_silent |= loop.time() - heard_at > self._ttl_seconds / 3 + DOUBT_SECONDS
             if not is_silent:

@@ -15,7 +15,7 @@ import yaml
 from cluster.node import HANDOVER_S
 from cluster.settings import Settings
 from quorate.cli.command_line import build_parser
-from quorate.worker import DEFAULT_GRACE_SECONDS, LAST_SECONDS, WIND_UP_SECONDS
+from quorate.worker import DEFAULT_GRACE_SECONDS, LAST_SECONDS, SHUTDOWN_SECONDS
 
 CONFIG = Path(__file__).parents[2] / "config"
 UNITS = sorted((CONFIG / "systemd").glob("*.service"))
@@ -32,7 +32,7 @@ def node_needs(settings: Settings) -> float:
 def worker_needs(words: list[str]) -> float:
     """The command line is checked on the way."""
     grace = build_parser().parse_args(words).grace_seconds
-    return (DEFAULT_GRACE_SECONDS if grace is None else grace) + WIND_UP_SECONDS + LAST_SECONDS
+    return (DEFAULT_GRACE_SECONDS if grace is None else grace) + SHUTDOWN_SECONDS + LAST_SECONDS
 
 
 def settings_from(environ: dict[str, str], tmp_path: Path) -> Settings:

@@ -11,7 +11,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client, attached
-from quorate.contrib.engines.base import EngineAway
+from quorate.contrib.engines.base import EngineUnavailable
 from quorate.contrib.engines.containers.docker_api_client import EngineApi
 from tests.e2e.conftest import SHORT_TTL
 
@@ -31,7 +31,7 @@ async def engine() -> AsyncIterator[EngineApi]:
         if not (await api.call("GET", f"/images/{IMAGE}/json")).is_ok:
             pytest.skip(f"the engine has no image {IMAGE}")
         yield api
-    except EngineAway as error:
+    except EngineUnavailable as error:
         pytest.skip(str(error))
     finally:
         await api.close()

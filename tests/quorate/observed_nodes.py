@@ -260,7 +260,7 @@ class ObservedCluster(Traffic):
 
     def stall_commits(self, seconds: float) -> None:
         cluster = self.world.cluster
-        cluster.ledger.struck()
+        cluster.ledger.record_fault()
         cluster.ledger.stalled_until_s = cluster.loop.clock.awake_s + seconds
 
     def hide(self, index: int) -> None:

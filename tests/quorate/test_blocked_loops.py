@@ -13,7 +13,7 @@ from quorate.clients import sync
 async def test_a_blocking_call_in_a_coroutine_is_told_once(
     app: Scheduler, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sync, "_told", set())
+    monkeypatch.setattr(sync, "_warned", set())
     await asyncio.to_thread(app.sync_parts()[1].run, asyncio.sleep(0))  # a thread has no loop
     app.sync_parts()[1].run(asyncio.sleep(0))
     app.sync_parts()[1].run(asyncio.sleep(0))
@@ -26,7 +26,7 @@ async def test_a_blocking_call_in_a_coroutine_is_told_once(
 def test_without_a_loop_nothing_is_said(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sync, "_told", set())
+    monkeypatch.setattr(sync, "_warned", set())
     app = Scheduler("http://127.0.0.1:1")
     app.sync_parts()[1].run(asyncio.sleep(0))
     app.sync_parts()[1].stop()

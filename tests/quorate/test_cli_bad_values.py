@@ -14,7 +14,7 @@ import pytest
 from quorate import QuorateError
 from quorate.cli import command_line, main
 from quorate.cli.access.keys_and_tenants import print_key
-from quorate.cli.options import COMMON, LateParser, UsageError
+from quorate.cli.options import COMMON, LazyParser, UsageError
 from quorate.clients.transport import Transport
 
 BAD_VALUES = ("soon", "", "-1", "nan", "inf", "²", "1e300", "9" * 400, "0001-01-01T00:00:00+14:00")
@@ -37,7 +37,7 @@ NEEDS = {
 def commands(
     parser: argparse.ArgumentParser, path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], argparse.ArgumentParser]]:
-    assert isinstance(parser, LateParser)
+    assert isinstance(parser, LazyParser)
     parser._complete()
     if parser.get_default("run") is not None:
         yield path, parser
@@ -83,7 +83,7 @@ def no_cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def test_no_flag_answers_a_bad_value_with_a_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     root = command_line.build_parser()
     monkeypatch.setattr(command_line, "build_parser", lambda: root)
-    monkeypatch.setattr(LateParser, "print_usage", lambda *args: None)  # It takes most of the time.
+    monkeypatch.setattr(LazyParser, "print_usage", lambda *args: None)  # It takes most of the time.
     tried, crashes = set(), []
     for path, parser in commands(root):
         words = [*path, *required_arguments(parser), *NEEDS.get(path, ())]

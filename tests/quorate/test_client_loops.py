@@ -168,11 +168,11 @@ def test_who_has_waited_for_a_job_is_as_patient_with_an_outage_as_others(
 ) -> None:
     # Other tests may have left this process looking like a web server, which is less patient.
     monkeypatch.setattr(
-        "quorate.clients.connection.default_retry_duration.serves_web", lambda: False
+        "quorate.clients.connection.default_retry_duration.is_in_web_server", lambda: False
     )
     short, long = Outage(retry_seconds, away_seconds, status), Outage(retry_seconds, 35, status)
     assert run_virtual(short.request("GET", "/v1/jobs/1", answer_seconds=30)).status == 200
-    assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.patience_seconds
+    assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.effective_retry_seconds
 
 
 def test_a_refusal_is_told_rather_than_the_silence_after_it() -> None:

@@ -41,7 +41,7 @@ def test_a_file_is_read_again_when_it_changes(
     file = tmp_path / "key"
     file.write_text("old")
     monkeypatch.setenv("QUORATE_KEY_FILE", str(file))
-    monkeypatch.setattr("quorate.clients.connection.credentials.LOOK_SECONDS", -1.0)
+    monkeypatch.setattr("quorate.clients.connection.credentials.POLL_SECONDS", -1.0)
     credentials = Credentials()
     file.write_text("")
     assert credentials.key() == "old"  # half written

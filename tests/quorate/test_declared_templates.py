@@ -169,4 +169,4 @@ async def test_a_worker_that_starts_undoes_no_rollback(caplog: pytest.LogCapture
             assert (await job.job()).priority == 1
         await release(url, {"other": 1}, chance).sync_schedules(client)
         assert "template t is no longer in the code of shop:app" in caplog.text
-        assert declared.BROUGHT_AT_ONCE > 1
+        assert declared.TEMPLATES_AT_ONCE > 1

@@ -18,10 +18,10 @@ from quorate import Client
 from quorate.cli import main
 from quorate.contrib.drill import cli as drill
 from quorate.contrib.drill import runner as engine
-from quorate.contrib.drill.drill_context import Options, Scene
+from quorate.contrib.drill.drill_context import DrillContext, Options
 from quorate.contrib.drill.report import FAIL, PASS, Report
 
-Began = Callable[[Scene], None]
+Began = Callable[[DrillContext], None]
 
 
 def ended(verdict: str = PASS) -> Report:
@@ -52,7 +52,7 @@ async def test_a_lost_connection_ends_a_drill_as_ctrl_c_does(
     signal.signal(signal.SIGHUP, lambda *_: None)  # a failing test must not end all tests
 
     async def body(began: Began) -> None:
-        began(cast(Scene, SimpleNamespace(abort=reason.set_result)))
+        began(cast(DrillContext, SimpleNamespace(abort=reason.set_result)))
         os.kill(os.getpid(), signal.SIGHUP)
         assert await asyncio.wait_for(reason, 5.0) == "signal SIGHUP"
 
@@ -63,7 +63,7 @@ async def test_nohup_keeps_its_meaning(monkeypatch: pytest.MonkeyPatch, hangup: 
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
     async def body(began: Began) -> None:
-        began(cast(Scene, SimpleNamespace(abort=None)))
+        began(cast(DrillContext, SimpleNamespace(abort=None)))
         assert signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
 
     await run_drill(monkeypatch, body)

@@ -9,12 +9,12 @@ import pytest
 
 from quorate import Client, Conflict, JobRequest
 from quorate.contrib.drill import cleanup as cleaning
-from quorate.contrib.drill.base import Script
+from quorate.contrib.drill.base import Drill
 from quorate.contrib.drill.criteria import holds
-from quorate.contrib.drill.drill_context import Options, Scene
+from quorate.contrib.drill.drill_context import DrillContext, Options
 from quorate.contrib.drill.report import ABORTED, FAIL, PASS, Report
 from quorate.contrib.drill.runner import run
-from quorate.contrib.drill.running_drill_marker import TAG, announce, end_all, standing
+from quorate.contrib.drill.running_drill_marker import TAG, announce, end_all, running_markers
 from quorate.contrib.drill.step import DrillError, Step
 from quorate.testing import local_node
 
@@ -25,7 +25,7 @@ async def client() -> AsyncIterator[Client]:
         yield connected
 
 
-class Toy(Script):
+class Toy(Drill):
     """Puts jobs and a schedule into its queue."""
 
     name = "toy"
@@ -42,8 +42,8 @@ class Toy(Script):
         )
 
     async def begin(self) -> str:
-        await self.scene.test_jobs.submit("scheduled", "drill.quick", [1, 2, 3], delay=3600)
-        queue = self.scene.queue
+        await self.context.test_jobs.submit("scheduled", "drill.quick", [1, 2, 3], delay=3600)
+        queue = self.context.queue
         await self.client.schedules.put(queue, "drill.quick", "0 3 29 2 *", queue=queue)
         return "3 jobs"
 
@@ -53,20 +53,20 @@ class Toy(Script):
             await asyncio.Event().wait()
 
     async def check(self) -> None:
-        self.scene.judge(holds("judged", 1, 1))
+        self.context.judge(holds("judged", 1, 1))
 
     async def mend(self) -> None:
-        self.scene.judge(holds("mended", 1, 1))
+        self.context.judge(holds("mended", 1, 1))
 
 
-async def play(client: Client, kind: type[Script], minutes: float = 30) -> Report:
+async def play(client: Client, kind: type[Drill], minutes: float = 30) -> Report:
     return await run(kind, client, Options(minutes=minutes), lambda text: None)
 
 
 async def left(client: Client) -> tuple[int, int, int]:
     stats = await client.stats()
     schedules = [view async for view in client.schedules.iterate()]
-    return stats["jobs_by_status"]["pending"], len(await standing(client)), len(schedules)
+    return stats["jobs_by_status"]["pending"], len(await running_markers(client)), len(schedules)
 
 
 def outcomes(report: Report) -> list[str]:
@@ -109,7 +109,7 @@ async def test_a_step_that_fails_skips_the_rest_but_not_the_failback(
 
 async def test_an_aborted_drill_is_put_back_and_cleaned(client: Client) -> None:
     def abort(toy: Toy) -> None:
-        toy.scene.abort("signal SIGINT")
+        toy.context.abort("signal SIGINT")
 
     kind = type("Aborting", (Toy,), {"at_fault": staticmethod(abort), "hangs": True})
     report = await play(client, kind)
@@ -127,7 +127,7 @@ async def test_a_drill_that_was_aborted_between_two_steps_does_not_begin_the_fau
         at_fault = staticmethod(begun.append)
 
         async def begin(self) -> str:
-            self.scene.abort("signal SIGINT")
+            self.context.abort("signal SIGINT")
             return "done all the same"
 
     report = await play(client, Late)
@@ -147,7 +147,7 @@ async def test_the_cluster_is_cleaned_also_when_the_drill_cannot_leave(client: C
 
 async def test_a_drill_that_cannot_be_made_is_not_announced(client: Client) -> None:
     class Unmade(Toy):
-        def __init__(self, scene: Scene) -> None:
+        def __init__(self, context: DrillContext) -> None:
             raise OSError("no free port")
 
     with pytest.raises(OSError, match="no free port"):
@@ -158,7 +158,7 @@ async def test_a_drill_that_cannot_be_made_is_not_announced(client: Client) -> N
 async def test_a_drill_says_when_there_was_little_to_compare(client: Client) -> None:
     class Looking(Toy):
         def steps(self) -> Sequence[Step]:
-            return (Step("baseline", "look", self.look), *super().steps())
+            return (Step("baseline", "look", self.record_baseline), *super().steps())
 
     told = (await play(client, Looking)).notes
     assert told == [
@@ -175,7 +175,7 @@ async def test_others_see_a_drill_and_end_it(client: Client) -> None:
     )
     drill = asyncio.create_task(play(client, kind))
     await at_fault.wait()
-    (announcement,) = await standing(client)
+    (announcement,) = await running_markers(client)
     assert announcement.payload["drill"] == "toy"
     assert announcement.tags == [TAG]
     with pytest.raises(DrillError, match="another drill is running"):
@@ -197,14 +197,14 @@ async def test_a_forgotten_drill_ends_when_its_time_is_up(client: Client) -> Non
 
 
 async def test_what_a_killed_drill_left_is_taken_away(client: Client) -> None:
-    scene: asyncio.Future[Scene] = asyncio.get_running_loop().create_future()
+    context: asyncio.Future[DrillContext] = asyncio.get_running_loop().create_future()
     kind = type(
         "Killed",
         (Toy,),
-        {"at_fault": staticmethod(lambda toy: scene.set_result(toy.scene)), "hangs": True},
+        {"at_fault": staticmethod(lambda toy: context.set_result(toy.context)), "hangs": True},
     )
     drill = asyncio.create_task(play(client, kind))
-    job_ids = (await scene).test_jobs.all_ids
+    job_ids = (await context).test_jobs.all_ids
     live = [await client.jobs.get(job_id) for job_id in job_ids]
     assert all(job.expires_at is not None for job in live)  # they go, whoever forgets them
     await end_all(client)
@@ -237,7 +237,7 @@ async def test_what_a_killed_drill_left_is_found_without_its_announcement(
     await client.schedules.put(queue, "drill.quick", "0 3 29 2 *", queue=queue, tags=[TAG])
     await client.submit("drill.quick", queue=queue, delay=3600)
     await goes(client, queue)
-    assert await standing(client) == []
+    assert await running_markers(client) == []
     assert await end_all(client) == {"queues": [queue]}
     assert await left(client) == (1, 0, 1)
     assert (await client.stats())["dead_letters"] == 0

@@ -17,12 +17,12 @@ from quorate.contrib.drill import failover
 from quorate.contrib.drill import kill_and_restart_leader as command
 from quorate.contrib.drill.attempt_journal import Run
 from quorate.contrib.drill.background_load import longest_gap
-from quorate.contrib.drill.drill_context import Options, Scene
+from quorate.contrib.drill.drill_context import DrillContext, Options
 from quorate.contrib.drill.failover import Failover, check_majority
 from quorate.contrib.drill.kill_and_restart_leader import Command, parse
 from quorate.contrib.drill.report import Report
 from quorate.contrib.drill.step import DrillError
-from quorate.contrib.drill.worker_pool import Crew
+from quorate.contrib.drill.worker_pool import WorkerPool
 
 
 class Cluster:
@@ -66,13 +66,15 @@ def make(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> M
         options = Options(kill_command=scripts[0], start_command=scripts[1])
         report = Report(drill="failover", id="drill-1", summary="", began="")
         client = cast(Client, cluster)
-        return Failover(Scene(client, options, "drill-1", tmp_path, report, lambda text: None))
+        return Failover(
+            DrillContext(client, options, "drill-1", tmp_path, report, lambda text: None)
+        )
 
     return made
 
 
 def judged(drill: Failover) -> list[tuple[str, bool]]:
-    return [(c.found, c.passed) for c in drill.scene.report.criteria]
+    return [(c.found, c.passed) for c in drill.context.report.criteria]
 
 
 async def until(path: Path) -> None:
@@ -108,12 +110,12 @@ async def test_the_leader_is_started_also_when_its_kill_failed(make: Make, tmp_p
 async def test_a_kill_that_does_not_end_is_ended(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(command, "LIFE_SECONDS", 0.1)
+    monkeypatch.setattr(command, "COMMAND_SECONDS", 0.1)
     os.mkfifo(tmp_path / "gate")
     drill = make("read x < gate; touch late", "touch started")
     with pytest.raises(DrillError, match="did not end"):
         await drill.kill()
-    monkeypatch.setattr(command, "LIFE_SECONDS", 30.0)
+    monkeypatch.setattr(command, "COMMAND_SECONDS", 30.0)
     await drill.fail_back()
     assert (tmp_path / "started").exists()
     with pytest.raises(OSError):  # nobody reads there any more
@@ -126,7 +128,7 @@ async def test_a_start_command_that_does_not_return_may_be_the_node(
     os.mkfifo(tmp_path / "gate")
     drill = make("printf n2 > leads", "read x < gate; touch lived")
     await drill.kill()
-    monkeypatch.setattr(command, "LIFE_SECONDS", 0.1)
+    monkeypatch.setattr(command, "COMMAND_SECONDS", 0.1)
     with pytest.raises(DrillError, match="did not end within"):
         await drill.fail_back()
     assert cluster.leads.read_text() == "n1"  # it was given the lead all the same
@@ -192,7 +194,7 @@ async def test_the_leader_of_the_moment_is_killed(
     cluster.leads.write_text("n3")  # it has changed since the drill began
     await drill.kill()
     assert (tmp_path / "killed").read_text() == "n3\n"
-    assert drill.scene.report.notes == ["The leader was n3."]
+    assert drill.context.report.notes == ["The leader was n3."]
 
 
 async def test_a_leader_that_the_cluster_cannot_do_without_is_not_killed(
@@ -231,18 +233,18 @@ async def test_a_worker_is_known_before_the_next_one_is_started(
     first, begins = object(), asyncio.Event()
 
     async def start(*_: object, **__: object) -> object:
-        if not crew.workers:
+        if not pool.workers:
             return first
         begins.set()
         return await asyncio.Event().wait()
 
-    crew = Crew(tmp_path, [], "drill-1")
+    pool = WorkerPool(tmp_path, [], "drill-1")
     monkeypatch.setattr(asyncio, "create_subprocess_exec", start)
-    hiring = asyncio.create_task(crew.hire(2))
+    hiring = asyncio.create_task(pool.start_workers(2))
     await asyncio.wait_for(begins.wait(), 5.0)
     hiring.cancel()  # the drill is aborted
     await asyncio.gather(hiring, return_exceptions=True)
-    assert [worker._process for worker in crew.workers] == [first]
+    assert [worker._process for worker in pool.workers] == [first]
 
 
 async def test_ctrl_c_and_a_lost_terminal_do_not_reach_a_command(tmp_path: Path) -> None:

@@ -15,22 +15,22 @@ from quorate import Client, JobRequest
 from quorate.contrib.drill import disaster_recovery as dr
 from quorate.contrib.drill import shared_restore_steps
 from quorate.contrib.drill.background_load import Ack
-from quorate.contrib.drill.drill_context import Options, Scene
+from quorate.contrib.drill.drill_context import DrillContext, Options
 from quorate.contrib.drill.report import FAIL, PASS, Report
 from quorate.contrib.drill.runner import run
-from quorate.contrib.drill.shared_restore_steps import Restoring
+from quorate.contrib.drill.shared_restore_steps import RestoreDrill
 from quorate.contrib.drill.step import DrillError, Step
 from quorate.testing import local_node
 
 
-class Saving(Restoring):
+class Saving(RestoreDrill):
     """As far as the file."""
 
     name = "saving"
 
     def steps(self) -> Sequence[Step]:
         return (
-            Step("baseline", "look", self.look),
+            Step("baseline", "look", self.record_baseline),
             Step("fault", "take a backup", self.take),
             Step("recovery", "read the file", self.check_file),
         )
@@ -59,7 +59,7 @@ async def test_a_cluster_is_lost_once_its_kept_log_stands_still(
     report = Report(drill="dr", id="drill-1", summary="", began="")
     options = Options(kept_log=tmp_path / "theirs")
     drill = dr.DisasterRecovery(
-        Scene(client, options, "drill-1", tmp_path, report, lambda text: None)
+        DrillContext(client, options, "drill-1", tmp_path, report, lambda text: None)
     )
     await drill.lose()
     assert drill.kept == tmp_path / "kept"

@@ -52,7 +52,7 @@ def without(job_id: str) -> dict[str, dict[str, Any]]:
 
 def test_what_is_the_same_passes() -> None:
     assert compare.unchanged(JOBS, JOBS) == []
-    assert compare.moved_on(JOBS, JOBS) == []
+    assert compare.unexpected_changes(JOBS, JOBS) == []
     later = doctored("3", reason="no_worker", next_run=None)
     assert compare.unchanged(JOBS, later) == []
 
@@ -78,10 +78,12 @@ def test_others_jobs_may_go_on_but_not_back() -> None:
         "3": job("completed", attempt=1, scheduled_at="2026-11-21T15:00:00.000Z"),
         "4": job(attempt=2, failures=2),
     }
-    assert compare.moved_on(JOBS, gone_on) == []
-    assert compare.moved_on(JOBS, doctored("4", attempt=1)) == ["job 4: attempt fell from 2 to 1"]
-    assert compare.moved_on(JOBS, doctored("4", queue="other")) != []
-    assert compare.moved_on(JOBS, doctored("1", attempt=2)) != []
+    assert compare.unexpected_changes(JOBS, gone_on) == []
+    assert compare.unexpected_changes(JOBS, doctored("4", attempt=1)) == [
+        "job 4: attempt fell from 2 to 1"
+    ]
+    assert compare.unexpected_changes(JOBS, doctored("4", queue="other")) != []
+    assert compare.unexpected_changes(JOBS, doctored("1", attempt=2)) != []
 
 
 def test_a_restored_job_that_ran_has_used_its_attempt_up() -> None:
@@ -181,9 +183,9 @@ def test_lost_jobs() -> None:
     assert criteria.nothing_lost("RPO", acks, set(acks)).passed
     lost = criteria.nothing_lost("RPO", acks, {"1", "2"})
     assert (lost.passed, lost.found) == (False, "2 of 4 missing: 3, 4")
-    assert criteria.no_holes("holes", acks, {"1", "2"}).passed
-    assert criteria.no_holes("holes", acks, set()).passed
-    hole = criteria.no_holes("holes", acks, {"1", "3"})
+    assert criteria.no_gaps("holes", acks, {"1", "2"}).passed
+    assert criteria.no_gaps("holes", acks, set()).passed
+    hole = criteria.no_gaps("holes", acks, {"1", "3"})
     assert (hole.passed, hole.found) == (False, "1 later jobs are there, e.g. 3")
 
 

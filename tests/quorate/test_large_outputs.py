@@ -256,7 +256,7 @@ async def test_a_store_that_is_down_puts_jobs_off_and_a_file_that_is_gone_fails_
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.AGAIN_SECONDS", 0.01)
-    monkeypatch.setattr("quorate.worker.large_output_store.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("quorate.worker.large_output_store.POLL_SECONDS", 0.01)
     app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs")
     told: list[str] = []
 
@@ -297,7 +297,7 @@ async def test_a_store_that_is_down_puts_jobs_off_and_a_file_that_is_gone_fails_
 async def test_many_jobs_wait_for_a_store_of_which_one_asks_whether_it_is_back(
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("quorate.worker.large_output_store.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("quorate.worker.large_output_store.POLL_SECONDS", 0.01)
     caplog.set_level(logging.INFO, "quorate.worker")
     app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs")
     ran: list[int] = []

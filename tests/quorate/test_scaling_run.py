@@ -116,16 +116,16 @@ async def test_of_two_that_see_to_one_pool_one_stands_by(capfd: Any) -> None:
     """The second one began when the pool was large, and would keep it so for its calm time."""
     cluster = Cluster(2, 2)
     first = actuator(cluster, Bounds(calm_seconds=0))
-    await first.look()
+    await first.poll()
     cluster.workers = 9
     second = actuator(cluster, Bounds(calm_seconds=600))
     for _ in range(3):
-        await second.look()
-        await first.look()
+        await second.poll()
+        await first.poll()
     assert (cluster.workers, cluster.told, cluster.kept) == (2, [2], [2])
     assert capfd.readouterr().err.count("standing by") == 1
     await first._turns.leave()
-    await second.look()
+    await second.poll()
     assert cluster.told == [2, 9]
 
 
@@ -134,18 +134,18 @@ async def test_who_was_released_is_told_also_by_the_next_one() -> None:
     cluster = Cluster(3, 3)
     cluster.leaving = ["pod-7"]
     one = actuator(cluster, Bounds())
-    await one.look()
-    await one.look()
+    await one.poll()
+    await one.poll()
     assert (cluster.told, cluster.leaving) == ([3], [])
 
 
 async def test_a_pool_stays_as_it_is_while_nobody_can_tell_which_one_is_meant() -> None:
     cluster = Cluster(3, 3)
     one = Actuator(cluster.client, cast(Any, cluster), Bounds(calm_seconds=0), ["gpu"])
-    await one.look()
+    await one.poll()
     for error in (Conflict("several are called gpu"), NotFound("forgotten")):
         cluster.client.scaling.get = AsyncMock(side_effect=error)
-        await one.look()
+        await one.poll()
     assert (cluster.workers, cluster.told) == (3, [])
 
 
@@ -166,11 +166,11 @@ async def test_a_command_that_hangs_holds_up_its_own_pool_only(
     command: Any = SimpleNamespace(run=run)
     one = Actuator(cluster.client, command, Bounds(), every_seconds=0.01)
     monkeypatch.setattr(actuator_module, "REPEAT_SECONDS", 0)
-    await one.look()
-    await one.look()
+    await one.poll()
+    await one.poll()
     assert told == ["slow", "quick", "quick"]
     done.set()
-    await one.look()
+    await one.poll()
 
 
 async def test_pods_that_leave_go_first_also_after_a_failure(
@@ -186,11 +186,11 @@ async def test_pods_that_leave_go_first_also_after_a_failure(
     command = Command(f"'{SCRIPT}' {{workers}} {{released}}")
     one = actuator(cluster, Bounds(calm_seconds=0), command)
     broken.touch()
-    await one.look()
+    await one.poll()
     broken.unlink()
     told.unlink()
-    await one.look()
-    await one.look()
+    await one.poll()
+    await one.poll()
     cost = "controller.kubernetes.io/pod-deletion-cost=-100"
     assert (await asyncio.to_thread(told.read_text)).splitlines() == [
         f"annotate --overwrite pod/pod-0 pod/pod-1 {cost}",
@@ -201,7 +201,7 @@ async def test_pods_that_leave_go_first_also_after_a_failure(
 
 async def test_a_minimum_by_time_of_day_grows_an_idle_pool() -> None:
     cluster = Cluster(workers=0, wanted=1)
-    await actuator(cluster, Bounds(minimums=parse_minimums(["00:00-24:00=4"]))).look()
+    await actuator(cluster, Bounds(minimums=parse_minimums(["00:00-24:00=4"]))).poll()
     assert cluster.told == [4]
 
 

@@ -328,7 +328,7 @@ async def test_the_http_task_expands_no_data_in_its_url(monkeypatch: pytest.Monk
         call = {"url": url, "headers": {"Authorization": f"Bearer {OWN}"}}
         await (await rig.app.submit("http", call)).result(30)
         assert asked == [({"q": "secret://mailkey", "key": "a&b=c#d e"}, f"Bearer {VALUE}")]
-        monkeypatch.setattr(worker_secrets, "KNOWS_SPELLINGS", {})  # as an older worker asks
+        monkeypatch.setattr(worker_secrets, "VERBATIM_HEADERS", {})  # as an older worker asks
         with pytest.raises(JobFailed, match="upgrade the worker"):
             await (await rig.app.submit("http", call, max_retries=0)).result(30)
 

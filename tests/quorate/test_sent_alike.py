@@ -10,7 +10,7 @@ import pytest
 from quorate import BatchRefused, Scheduler, ValidationError
 from quorate.clients.transport import Response
 from quorate.testing import local_node
-from quorate.wire.bulk_operations import SENT_ALIKE
+from quorate.wire.bulk_operations import COMPACT_BATCH_PREFIX
 
 
 class Rig:
@@ -31,12 +31,12 @@ class Rig:
     async def _request(self, method: str, path: str, body: Any = None, **more: Any) -> Response:
         if path == "/v1/jobs/batch":
             self.bodies.append(body)
-            if self.is_old and body.startswith(SENT_ALIKE):
+            if self.is_old and body.startswith(COMPACT_BATCH_PREFIX):
                 raise ValidationError("like: there is no such field")
         return await self._ask(method, path, body, **more)
 
     def were_alike(self) -> list[bool]:
-        return [body.startswith(SENT_ALIKE) for body in self.bodies]
+        return [body.startswith(COMPACT_BATCH_PREFIX) for body in self.bodies]
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ async def test_what_is_long_is_sent_apart(rig: Rig) -> None:
             b'"%b"' % (b"x" * 600_000),
         ),
     ):
-        body = b'%b%b,"payloads":[%b]}' % (SENT_ALIKE, like, payload)
+        body = b'%b%b,"payloads":[%b]}' % (COMPACT_BATCH_PREFIX, like, payload)
         with pytest.raises(ValidationError, match="too much for the compact batch format"):
             await rig.app.client.transport.request("POST", "/v1/jobs/batch", body)
 

@@ -68,7 +68,7 @@ async def test_more_parents_than_may_wait_come_to_their_end(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What each submits would begin after all of them, and they would hold every slot by then."""
-    monkeypatch.setattr("quorate.worker.job_context_backend.CROWD", 2)
+    monkeypatch.setattr("quorate.worker.job_context_backend.MANY_WAITING_JOBS", 2)
     monkeypatch.setattr("quorate.worker.job_context_backend.WAITING_MAX", 4)
     inner = app.workflow("inner")
 

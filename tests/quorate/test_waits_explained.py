@@ -20,7 +20,7 @@ from quorate.testing import local_node
 async def test_a_job_that_no_worker_knows_says_so(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.clients.handle.FIRST_LOOK_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.clients.handle.FIRST_POLL_SECONDS", 0.05)
     async with local_node() as url:
         app = Scheduler(url)
 

@@ -52,7 +52,7 @@ async def test_a_function_that_nothing_can_stop_is_told_and_given_up_late(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It waits in C: the attempt goes on, so the cluster must not begin another one."""
-    for name in ("COOPERATIVE_SECONDS", "STUBBORN_SECONDS"):
+    for name in ("COOPERATIVE_SECONDS", "REINTERRUPT_SECONDS"):
         monkeypatch.setattr(f"quorate.worker.runner.{name}", 0.05)
     monkeypatch.setattr("quorate.worker.runner.HUNG_SECONDS", 0.5)
     gate = threading.Event()
@@ -143,7 +143,7 @@ async def test_failures_of_built_in_tasks_log_no_frames(
 async def test_a_task_that_swallows_its_cancellation_is_reported_and_told_again(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.worker.runner.STUBBORN_SECONDS", 0.1)
+    monkeypatch.setattr("quorate.worker.runner.REINTERRUPT_SECONDS", 0.1)
     told = 0
 
     @app.task(timeout=0.05, max_retries=0)
@@ -167,7 +167,7 @@ async def test_a_run_that_shall_stop_is_not_over_before_it_has_really_ended(
     fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another one waits for its end: a thread that does not look at its flag holds that up."""
-    monkeypatch.setattr("quorate.worker.runner.STUBBORN_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.worker.runner.REINTERRUPT_SECONDS", 0.05)
     monkeypatch.setattr("quorate.worker.runner.HUNG_SECONDS", 0.1)
     started, gate, left = threading.Event(), threading.Event(), threading.Event()
 

@@ -18,7 +18,7 @@ import multiprocessing, os, re, time
 from quorate import Scheduler
 from quorate.worker import runner
 
-runner.COOPERATIVE_SECONDS = runner.STUBBORN_SECONDS = 0.2
+runner.COOPERATIVE_SECONDS = runner.REINTERRUPT_SECONDS = 0.2
 runner.HUNG_SECONDS = 0.5
 app = Scheduler()
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorate.testing.simulation.global_patches import undisturbed
+from quorate.testing.simulation.global_patches import without_integrations
 
 
 @pytest.fixture(autouse=True)
 def a_process_of_its_own() -> Iterator[None]:
-    with undisturbed():
+    with without_integrations():
         yield

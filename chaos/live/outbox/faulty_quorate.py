@@ -28,7 +28,7 @@ HITS = "hits"
 # In the order of a relay's work. `claiming` and `deleting`: before the commit of that.
 STEPS = ("claiming", "claimed", "submitting", "submitted", "deleting", "deleted", "taken over")
 SENDING_S = 0.002  # in which a request is probably still on its way
-CLAIM_SECONDS, LOOK_EVERY_SECONDS = 3, 0.5  # so that a run sees many taken over
+CLAIM_SECONDS, POLL_SECONDS = 3, 0.5  # so that a run sees many taken over
 
 
 def come_to(step: str, after_s: float = 0.0) -> None:
@@ -120,7 +120,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
 
 if __name__ == "__main__":
     claims_module.CLAIM_SECONDS = CLAIM_SECONDS
-    relay_module.LOOK_EVERY_SECONDS = LOOK_EVERY_SECONDS
+    relay_module.POLL_SECONDS = POLL_SECONDS
     if mutant := os.environ.get(MUTANT_VARIABLE):
         MUTANTS[mutant]()
     watch_steps()

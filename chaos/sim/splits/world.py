@@ -43,8 +43,8 @@ from quorate import Client
 from quorate.cli.cluster.cells import run_split
 from quorate.errors import Conflict, NotFound
 from quorate.testing.simulation import patch_running_loop
-from quorate.testing.simulation.deterministic_threads import SteppedThreads, Turns
-from quorate.testing.simulation.global_patches import surroundings
+from quorate.testing.simulation.deterministic_threads import SteppedThreads, ThreadScheduler
+from quorate.testing.simulation.global_patches import simulated_environment
 from quorate.testing.simulation.node import WorldClock
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 from quorate.testing.simulation.process_task_tracking import PROCESS, Process
@@ -93,7 +93,7 @@ class World(Chronicle):
         super().__init__(loop, echo)
         self._fast_paths = fast_paths
         rng = self.rng = Random(seed)
-        self.clock, self.turns = WorldClock(loop, START_MS), Turns(loop)
+        self.clock, self.turns = WorldClock(loop, START_MS), ThreadScheduler(loop)
         self._folder = folder
         for name, text in (("admin.key", ADMIN), ("encryption.key", ENCRYPTION_KEYS)):
             (folder / name).touch(0o600)
@@ -497,7 +497,7 @@ def _run(seed: int, echo: bool, fast_paths: bool) -> Report:
         world = World(loop, seed, Path(folder), echo, fast_paths)
         stack.callback(loop.threads.close)
         stack.callback(world.turns.close)
-        stack.enter_context(surroundings(world.clock, world.turns, seed))
+        stack.enter_context(simulated_environment(world.clock, world.turns, seed))
         patch_nodes(stack, world)
 
         def close() -> None:

@@ -40,7 +40,7 @@ from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire import frames as wire
 from quorate.wire.frames import Attempt, encode, from_node, from_worker
 from quorate.wire.frames.from_worker import Incoming
-from quorate.wire.parsing.trace_ids import ALL, TRACES, said, seed_of
+from quorate.wire.parsing.trace_ids import ALL, TRACES, seed_of, to_capabilities
 
 log = logging.getLogger("quorate.api.stream")
 
@@ -316,7 +316,7 @@ class Connection:
         speaks = [each for each in wire.OF_NODES if each in offer.speaks]
         if self.services.settings.traces_to and TRACES in offer.speaks:
             seed = seed_of(self.services.raft.consensus.cluster_id)
-            speaks += said(seed, round(self.services.settings.traces_part * ALL))
+            speaks += to_capabilities(seed, round(self.services.settings.traces_part * ALL))
         welcome = from_node.Registered(f"w{self.worker_id}", self._ttl_s, drop, speaks)
         self._outbox.put_first(frame_codec.encode_brief(welcome))
         if wire.MEMBERS in offer.speaks:

@@ -19,7 +19,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import NonRetryable
-from .step_threads import INSIST_SECONDS, StepStopped, run_in_thread
+from .step_threads import REINTERRUPT_SECONDS, StepStopped, run_in_thread
 from .unawaited_calls import UnawaitedCalls
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ T = TypeVar("T")
 Order = Callable[[], None]
 
 STOP_SECONDS = 2.0  # for a step of a cancelled job to end by itself
-LOOK_SECONDS = 1.0  # Python cannot interrupt a blocked thread, so the thread polls.
+POLL_SECONDS = 1.0  # Python cannot interrupt a blocked thread, so the thread polls.
 
 
 class WrongCall(NonRetryable, TypeError):
@@ -155,7 +155,7 @@ class ThreadWait:
     def _next(self) -> Order | None:
         while True:
             try:
-                return self._orders.get(timeout=LOOK_SECONDS)
+                return self._orders.get(timeout=POLL_SECONDS)
             except Empty:
                 if self._loop.is_closed():
                     raise RuntimeError(
@@ -241,7 +241,7 @@ class ThreadWait:
         except asyncio.CancelledError:  # The step timed out.
             while not ended.done() and not self._is_alone:
                 call.interrupt()
-                await asyncio.wait((ended,), timeout=INSIST_SECONDS)
+                await asyncio.wait((ended,), timeout=REINTERRUPT_SECONDS)
             raise
         finally:
             self._runs_step = False

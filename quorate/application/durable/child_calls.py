@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from msgspec import UNSET, Raw
 
-from ...clients import payloads, secret
+from ...clients import payloads, secret_reference
 from ...clients.job_request_builder import JobRequest, job_request, texts_of
 from ...clients.large_outputs import MARK, LargeOutputs
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
@@ -114,7 +114,7 @@ async def _text_of(asked: PreparedCall) -> Raw:
         text += b',"undo":%b' % asked.undo.to_json()
     if (inherited := INHERITED.get()) != INHERITED_BY_DEFAULT:
         text += b',"inherit":%b' % msgspec.json.encode(inherited)
-    return Raw(secret.resolved(text + b"}"))
+    return Raw(secret_reference.resolved(text + b"}"))
 
 
 def _error_of(outcome: Outcome) -> QuorateError:

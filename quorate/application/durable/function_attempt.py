@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from ...clients import payloads, secret
+from ...clients import payloads, secret_reference
 from ...clients.durations import Duration, signed_seconds, to_seconds
 from ...errors import BeginAgain, NonRetryable
 from ...wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
@@ -45,7 +45,7 @@ from .step_names import Name, StepNameError
 from .step_result_encoding import StepRefused, decoder_of, read_as, text_of
 from .step_retries import NO_OPTIONS, Options, StepRetries
 from .step_store_interface import ASKS, LOST, StepMove, Store, held
-from .step_threads import INSIST_SECONDS, STEP, StepThreads
+from .step_threads import REINTERRUPT_SECONDS, STEP, StepThreads
 from .waits_and_suspension import Waits
 
 if TYPE_CHECKING:
@@ -239,10 +239,10 @@ class Function:
         if self._turns_left:
             asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
 
-    def _is_straight(self, step: _Call) -> bool:
+    def _is_straight_line(self, step: _Call) -> bool:
         """The fast path of a step in straight-line code: the main task makes it, nothing else is
         open, and nothing is left of a replay, a race or a cancellation. Then `_enter`, `_take` and
-        `_go_on` would only note the task, which this method does instead.
+        `_prepare_new_work` would only note the task, which this method does instead.
 
         Invariant: whatever makes one of those three act is tested here."""
         past, task = self._journal, self._watched_main
@@ -378,7 +378,7 @@ class Function:
             await self._cancel_at(call)  # The wait has ended only after the cancellation.
         self._received = max(self._received, int(place))
 
-    async def _go_on(self, call: _Call) -> None:
+    async def _prepare_new_work(self, call: _Call) -> None:
         """Prepares for new work: finishes the replay, and saves the decisions that have led
         here."""
         self._note_unprompted(call)
@@ -638,7 +638,7 @@ class Function:
         if key in self._unanswered:
             self._unanswered.discard(key)
             if key not in self._lingering:
-                self._linger(key, self._flush())
+                self._keep_in_background(key, self._flush())
         if self._is_finishing or self.waits.has_left or self._context.is_stopped:
             return False
         if call.kind == "wait":
@@ -646,7 +646,7 @@ class Function:
         if call.is_cut_off_again:
             return False
         if number := call.wait or self._journal.opened.pop(key, (0, 0.0))[0]:
-            self._linger(key, self._flush(StepMove("close", key, wait=number)))
+            self._keep_in_background(key, self._flush(StepMove("close", key, wait=number)))
         decision = self._decide(CUT_OFF, call)
         if call.is_unprompted:
             decision.seconds = self._age
@@ -677,12 +677,14 @@ class Function:
             call.is_cut_off_again = call.is_cut_off_again or decision.kind == CUT_OFF
             # This also happens if an earlier decision has ended the call by then.
             turn = self._ask_turn(call, decision.place)
-            turn.add_done_callback(partial(self._carry_out, call, decision), context=Variables())
+            turn.add_done_callback(
+                partial(self._apply_decision, call, decision), context=Variables()
+            )
             self._is_cancel_replayed = self._is_cancel_replayed or decision.kind == JOB_CANCELLED
         if call.is_cut_off_again:
             await self._await_cut_off(call, seconds)
 
-    def _carry_out(self, call: _Call, decision: Decision, _: object) -> None:
+    def _apply_decision(self, call: _Call, decision: Decision, _: object) -> None:
         if decision.kind == JOB_CANCELLED:
             self._cancel(None)
         elif call.task is not None and (decision.timers or decision.outer_timers):
@@ -733,7 +735,7 @@ class Function:
 
     # -- what goes on after a call is cancelled --------------------------------------------------
 
-    def _linger(self, key: bytes, work: Coroutine[Any, Any, None]) -> None:
+    def _keep_in_background(self, key: bytes, work: Coroutine[Any, Any, None]) -> None:
         def forget(task: asyncio.Task[None]) -> None:
             if self._lingering.get(key) is task:
                 del self._lingering[key]
@@ -842,7 +844,7 @@ class Function:
                 if call.is_idle or (is_stopped and (call.task is not None or now >= interrupt_at)):
                     call.cancel_once()
             if now >= interrupt_at or (now >= give_up_at and not self._open):
-                interrupt_at = now + INSIST_SECONDS
+                interrupt_at = now + REINTERRUPT_SECONDS
                 for threads in self._threads:
                     threads.interrupt()
                 if now >= give_up_at or (self._is_lost and not self._threads and not self._open):
@@ -970,7 +972,7 @@ class Function:
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload
         (`BeginAgain`)."""
-        value = Raw(given(secret.resolved_payload(payloads.encode(payload))))
+        value = Raw(given(secret_reference.resolved_payload(payloads.encode(payload))))
         return await self.store.send_move(StepMove("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
@@ -1003,7 +1005,7 @@ class Function:
                         if has_missed and (is_concurrent or self._has_clean_up):
                             with self._live.keeping(number):  # Later results wait.
                                 await self.poll()
-                        if len(self._open) > 1 or self._live.is_giving:  # `_has_company`
+                        if len(self._open) > 1 or self._live.is_giving:  # `_has_concurrent_calls`
                             await self._live.turn(number)
                         self._received = max(self._received, number)
                     return answer
@@ -1044,7 +1046,7 @@ class Function:
             saved.set_result(None)
 
     @property
-    def _has_company(self) -> bool:
+    def _has_concurrent_calls(self) -> bool:
         """Whether other calls are in progress. Concurrent results are delivered in their saved
         order, a few loop iterations apart, so that a race has the same winner in later attempts."""
         return len(self._open) > 1 or self._live.is_giving
@@ -1057,7 +1059,7 @@ class Function:
             around.has_nested_steps = True
             return await call()  # A nested step is part of the enclosing step.
         step = self._begin(name, "step")
-        if self._is_straight(step):
+        if self._is_straight_line(step):
             try:  # This is `async with step`, without its two coroutines.
                 value = await self._try(step, call, decoder_of(returns), options, None)
             except BaseException as error:
@@ -1070,11 +1072,11 @@ class Function:
             decode = decoder_of(returns)
             found = self._take(step)
             if found is None or found.status == "retrying":
-                await self._go_on(step)
+                await self._prepare_new_work(step)
                 return await self._try(step, call, decode, options, found)
             await self._replay(step, found.number)
             if found.status == "failed":
-                self.fail_for_good(saved_errors.made_again(found.result))
+                self.fail_for_good(saved_errors.restore_error(found.result))
             return read_as(decode, bytes(found.result), step.key)
 
     async def _try(
@@ -1090,7 +1092,7 @@ class Function:
         began = past.seen + past.own
         tries = StepRetries(self._context, key, options)
         if found is not None or key in past.first_names:
-            await self._take_up(step, tries, found)
+            await self._resume_step(step, tries, found)
         while True:
             is_short = past.room_pause_seconds or past.seen + past.own >= STEPS_MAX
             if is_short or not self.store.is_held():
@@ -1108,7 +1110,7 @@ class Function:
                     answer = await self.send_move(move)
                     if move.kind == "failed":
                         assert isinstance(move.value, Raw)
-                        again = saved_errors.made_again(
+                        again = saved_errors.restore_error(
                             move.value
                         )  # the copy that later attempts raise
                         self._failed.append(again)
@@ -1129,16 +1131,16 @@ class Function:
                     step.result = _completed(text, began)
                 elif (text is not None and not self._is_lost) or threads.left:
                     self._threads.add(threads)
-                    self._linger(key, self._save_late(key, threads, tries, began, text))
+                    self._keep_in_background(key, self._save_late(key, threads, tries, began, text))
                 raise
             return read_as(decode, text, key)
 
-    async def _take_up(self, step: _Call, tries: StepRetries, found: StepView | None) -> None:
+    async def _resume_step(self, step: _Call, tries: StepRetries, found: StepView | None) -> None:
         """Resumes a step that earlier attempts may have tried, perhaps under another name."""
         for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
             stream_chunks.void(self._context, earlier)
         if found is not None:  # All tries so far have failed.
-            tries.go_on_after(found.result)
+            tries.resume_from(found.result)
             await self._pause(step, self._journal.due_of(found) if found.due_seconds else 0.0)
 
     async def _await_permission(self, step: _Call) -> None:
@@ -1186,7 +1188,7 @@ class Function:
         """Whether an earlier attempt has saved this step, and the replay has not reached it."""
         return names.key_of(name) in self._journal.saved
 
-    def has_gone_on_without(self, step: Name, wait: Name, found: StepView) -> bool:
+    def has_continued_without(self, step: Name, wait: Name, found: StepView) -> bool:
         """Whether an earlier attempt has certainly got this result of the wait, and has gone on
         without beginning the step. Later steps do not prove that if the wait was cancelled, or if
         they may belong to another branch."""
@@ -1198,7 +1200,7 @@ class Function:
     def send_in_background(self, move: StepMove) -> None:
         """Sends a move that may be repeated. The attempt does not end before the answer."""
         if not self._is_lost:
-            self._linger(move.name, self._flush(move))
+            self._keep_in_background(move.name, self._flush(move))
 
     def _report_unclaimed(self) -> None:
         """Tells the cluster which messages have reached only cancelled receives. They count as
@@ -1251,12 +1253,12 @@ class Function:
         if not self._knows_past:
             await self.read_journal()
         if key not in self._patches:
-            self._patches[key] = key in self._journal.saved or not self._has_come_further()
+            self._patches[key] = key in self._journal.saved or not self._has_unreplayed_steps()
         if self._patches[key] and key not in self.used:
             self._patches[key] = await self.value("patched", whole, lambda: True, bool)
         return self._patches[key]
 
-    def _has_come_further(self) -> bool:
+    def _has_unreplayed_steps(self) -> bool:
         """Whether earlier attempts have saved something that the replay has not reached yet."""
         past, reached = self._journal, self._received
         if self._is_new:
@@ -1285,7 +1287,7 @@ class Function:
             if found is None:
                 seconds = to_seconds(duration)
             was_concurrent = found is not None or len(self._open) > 1
-            await self._go_on(call)
+            await self._prepare_new_work(call)
             calls, began = self.calls, self.known
             if found is None:
                 self._sleeps[call] = self.store.time() + seconds, self._received
@@ -1325,7 +1327,7 @@ class Function:
                 await self.poll()
             found = self._take(call)
             if found is None:
-                await self._go_on(call)
+                await self._prepare_new_work(call)
                 found = await self._wait_for(call, wanted, value)
             else:
                 await self._replay(call, found.number)
@@ -1357,12 +1359,12 @@ class Function:
         next wait for that event gets it."""
         if not wanted.events:
             return None
-        saved, left = self._journal.saved, await self._left_for(wanted)
+        saved, left = self._journal.saved, await self._cancelled_waits_for(wanted)
         if left and wanted.kind == "receive":
             held = {saved[key].event for key in left}
             if others := tuple(topic for topic in wanted.events if topic not in held):
                 self._fetch_oldest_message(others)
-                left = await self._left_for(wanted)
+                left = await self._cancelled_waits_for(wanted)
         if not left:
             return None
         source = min(left, key=lambda key: int(saved[key].message_id or saved[key].number))
@@ -1374,7 +1376,7 @@ class Function:
         )
         return found
 
-    async def _left_for(self, wanted: StepMove) -> list[bytes]:
+    async def _cancelled_waits_for(self, wanted: StepMove) -> list[bytes]:
         """Returns the cancelled waits that hold an event or message which this wait accepts."""
         saved = self._journal.saved
         if unknown := [key for key in self._abandoned if key not in saved and key not in self.used]:
@@ -1416,7 +1418,7 @@ class Function:
                     f"result for the wait {names.shown(key)!r} but no longer has a record of it"
                 )
         call.result = found
-        if self._has_company:
+        if self._has_concurrent_calls:
             await self._live.turn(found.number)
         self._received = max(self._received, found.number)
         return found

@@ -63,7 +63,7 @@ async def receive(
             reason = str(error)[:REASON_CHARACTERS_MAX]
         rejection = (*parts, "reject", message_id)
         is_answered = function.has_saved(("reply", message_id))
-        if is_answered or function.has_gone_on_without(rejection, waits_as, found):
+        if is_answered or function.has_continued_without(rejection, waits_as, found):
             # An earlier release accepted the message, so skipping it would change the replay.
             read_as(decode, text, names.key_of(waits_as))
         waits_as = function.next_receives[key] = (*parts, "after", message_id)

@@ -51,7 +51,7 @@ class ReplayQueue:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._count += 1
         heappush(self._asked, (place, self._count, future))
-        self._go_on()
+        self._advance()
         self._wake()
         return future
 
@@ -85,7 +85,7 @@ class ReplayQueue:
         while self._giving is not None:
             await asyncio.wait((self._giving,))
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         if self._giving is None:
             loop = asyncio.get_running_loop()
             self._giving = loop.create_task(self._give(), context=Context())
@@ -110,7 +110,7 @@ class ReplayQueue:
         finally:
             self._giving, self.is_giving = None, False
             if self._asked:  # A request came during the last iterations.
-                self._go_on()
+                self._advance()
             else:
                 self._on_idle()
 

@@ -176,7 +176,7 @@ def _is_of_pydantic(kind: type[BaseException]) -> bool:
 # -- restoring -------------------------------------------------------------------------------------
 
 
-def made_again(encoded: msgspec.Raw | bytes) -> BaseException:
+def restore_error(encoded: msgspec.Raw | bytes) -> BaseException:
     """Restores a saved exception, with its class if that is loaded. Its `__init__` does not run."""
     raised = msgspec.json.decode(encoded, type=SavedError)
     return _made(raised, Place(raised.step, raised.type))
@@ -241,7 +241,7 @@ class _Parts:
             return error
         stored = msgspec.json.encode(msgspec.structs.replace(self._raised, step=self._at.step))
         members["__reduce__"] = lambda _: (
-            made_again,
+            restore_error,
             (stored,),
         )  # Pickle cannot find the subclass.
         try:

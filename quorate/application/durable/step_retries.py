@@ -48,7 +48,7 @@ class StepRetries(msgspec.Struct):
     _began_at: float = 0.0
     _cancellations: int = 0  # that its task had received before the latest try began
 
-    def go_on_after(self, saved: Raw) -> None:
+    def resume_from(self, saved: Raw) -> None:
         """Restores the number of tries that earlier attempts have saved."""
         self._count = msgspec.json.decode(saved, type=RetryState).tries
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-INSIST_SECONDS = 5.0  # between two attempts to interrupt a thread
+REINTERRUPT_SECONDS = 5.0  # between two attempts to interrupt a thread
 
 Outcome = tuple[Any, BaseException | None]
 
@@ -65,7 +65,7 @@ class StepThreads(Struct, eq=False):
         """Interrupts the threads, and returns when they have ended."""
         while running := self.running:
             self.interrupt()
-            await asyncio.wait(running, timeout=INSIST_SECONDS)
+            await asyncio.wait(running, timeout=REINTERRUPT_SECONDS)
 
     def result(self) -> tuple[Any] | None:
         """Returns the step's late result in a 1-tuple, or None. The thread must have ended."""

@@ -19,13 +19,13 @@ from .step_threads import STEP
 if TYPE_CHECKING:
     from ..context import Context
 
-PIECE_BYTES_MAX = 256 << 10
+CHUNK_BYTES_MAX = 256 << 10
 AHEAD_BYTES = 256 << 10  # With so many bytes unacknowledged, `send` waits.
 AHEAD_BYTES_MAX = 640 << 10  # the hard limit, for code that does not await `send`
 KEPT_BYTES = 1 << 20  # Kept for a new leader. It exceeds AHEAD_BYTES_MAX.
 ITEM_BYTES = 64  # the overhead that is counted for each chunk
 GROUP_BYTES = 128 << 10  # sent in one message
-LOOK_SECONDS = 0.1  # how often a blocked thread checks whether its job was stopped
+POLL_SECONDS = 0.1  # how often a blocked thread checks whether its job was stopped
 
 
 class PieceRefused(NonRetryable):
@@ -47,9 +47,9 @@ DONE = _Done()
 def send(context: Context, piece: Any) -> Awaitable[None]:
     """See `Context.send`."""
     text = payloads.encode_result(piece)
-    if len(text) > PIECE_BYTES_MAX:
+    if len(text) > CHUNK_BYTES_MAX:
         raise PieceRefused(
-            f"a stream chunk may have at most {PIECE_BYTES_MAX >> 10} KiB of JSON, but this one "
+            f"a stream chunk may have at most {CHUNK_BYTES_MAX >> 10} KiB of JSON, but this one "
             f"has {len(text):,} bytes: send it in parts, or return it as the result"
         )
     step = b""
@@ -116,21 +116,21 @@ class ChunkBuffer:
 
     async def room(self) -> None:
         while not self.has_room:
-            await self._next_news()
+            await self._wait_for_change()
 
     def wait_room(self, context: Context) -> None:
         """Blocks the thread until there is room, or until the job has to stop."""
         while not (self.has_room or context.cancelled):
             self._room.clear()
             if not self.has_room:
-                self._room.wait(LOOK_SECONDS)
+                self._room.wait(POLL_SECONDS)
 
     async def taken(self) -> None:
         """Returns once the cluster has acknowledged every chunk."""
         while self._taken_bytes < self._put_bytes:
-            await self._next_news()
+            await self._wait_for_change()
 
-    async def _next_news(self) -> None:
+    async def _wait_for_change(self) -> None:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._news.append(future)
         await future

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ..context import Context
     from .function_attempt import Function
 
-AWAY_SECONDS_MAX = 10 * 365 * 86_400.0
+SUSPEND_SECONDS_MAX = 10 * 365 * 86_400.0
 PAUSES_MAX = 10  # the longest interval between idle checks, as a multiple of `stay_seconds`
 
 TURNS = 5
@@ -113,7 +113,7 @@ class Waits:
     # -- leaving ---------------------------------------------------------------------------------
 
     @property
-    def _is_pressed(self) -> bool:
+    def _should_suspend_soon(self) -> bool:
         """Whether the function should leave soon, as others need its resources or the worker
         stops."""
         return self.holds or self._context.shutdown_requested or self._context.is_full
@@ -124,7 +124,7 @@ class Waits:
             self._timer.cancel()
         timeouts = self._store.suspend_timeouts
         stay = timeouts.stay_seconds
-        if self._is_pressed:
+        if self._should_suspend_soon:
             stay = min(stay, timeouts.held_seconds)
         until_half = max(self._half_at - time.monotonic(), timeouts.held_seconds)
         # Jitter spreads the checks of functions that began to wait together.
@@ -165,7 +165,7 @@ class Waits:
             self._store.stays(tasks, away_seconds)
         if state == BUSY or (state == TIMED and not is_stopping):
             return None
-        return Suspension(0.0 if state == TIMED else min(away_seconds, AWAY_SECONDS_MAX), tasks)
+        return Suspension(0.0 if state == TIMED else min(away_seconds, SUSPEND_SECONDS_MAX), tasks)
 
     async def _leave(self) -> None:
         """Suspends the function. No wait ends meanwhile, or the code after it would run twice."""

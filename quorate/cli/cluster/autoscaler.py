@@ -50,7 +50,7 @@ def lock_of(pool: str) -> str:
     return f"scaling {sha256(pool.encode()).hexdigest()}"
 
 
-class Turns:
+class PoolLocks:
     """Elects one active autoscaler per pool by holding a cluster lock for each pool. The others
     stand by, because autoscalers with different demand histories would undo each other's
     changes."""
@@ -219,7 +219,7 @@ class Actuator:
         self._target_s = target_seconds
         self._worker_slots = worker_slots
         self._every_s = every_seconds
-        self._turns = Turns(client, every_seconds)
+        self._turns = PoolLocks(client, every_seconds)
         self._seen: set[str] = set()  # Pools that the cluster has reported.
         self._sizes: dict[str, Size] = {}
         self._fitting: dict[str, asyncio.Task[None]] = {}
@@ -228,7 +228,7 @@ class Actuator:
         try:
             while True:
                 try:
-                    await self.look()
+                    await self.poll()
                 except QuorateError as error:
                     complain(f"pools were not resized: {error}")
                 await asyncio.sleep(self._every_s)
@@ -238,7 +238,7 @@ class Actuator:
             await asyncio.gather(*self._fitting.values(), return_exceptions=True)
             await self._turns.leave()
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Checks all pools once and resizes them concurrently. A resize that outlasts the polling
         interval continues in the background."""
         asked = [await self._view(name) for name in self._pools]

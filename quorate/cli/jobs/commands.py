@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from ...clients.connection.own_retry_conflicts import or_done
+from ...clients.connection.own_retry_conflicts import ignore_own_conflict
 from ...clients.connection.url_paths import path_of
-from ..abort_countdown import goes_on, is_watched, yes_option
+from ..abort_countdown import is_watched, wait_for_abort, yes_option
 from ..command_helpers import Shown, ask, done, item, rows
 from ..continue_on_item_error import do_each
 from ..options import Commands, UsageError, command, json_value, leaf, option, seconds, with_client
@@ -28,7 +28,7 @@ from ..output import (
 )
 from ..pagination import first_of
 from ..progress import progress
-from ..undo import bulk_undo_hint, undo_hint_after_interrupt, way_back
+from ..undo import bulk_undo_hint, undo_hint, undo_hint_after_interrupt
 from . import steps
 from .job_options import (
     NOTES,
@@ -319,7 +319,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
         answer = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
         count, more = len(answer["items"]), answer["more"]
         jobs = f"{'more than ' * more}{counted(count, 'job')}"
-        if args.dry_run or not goes_on(f"{verb} {jobs}"):
+        if args.dry_run or not wait_for_abort(f"{verb} {jobs}"):
             match = "matches" if count == 1 else "match"
             print_done(args, f"{jobs} {match}; nothing was changed", {"count": count, "more": more})
             return 0 if args.dry_run else 1
@@ -356,7 +356,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
                 undo = answer.headers.get(UNDO, undo)
                 return answer.json()
 
-            view = await or_done(
+            view = await ignore_own_conflict(
                 change(),
                 lambda: transport.json("GET", path),
                 lambda job: job["status"] == "cancelled",
@@ -366,7 +366,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
 
         code = await do_each("job", args.ids, act)
         if undo != "0" and not wants_json(args):
-            print(way_back(undo).strip())
+            print(undo_hint(undo).strip())
         return code
 
     return with_client(args, act_on_each)

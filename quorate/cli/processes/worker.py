@@ -35,7 +35,7 @@ from ..options import (
     size,
     use_key_file,
 )
-from .worker_supervisor import begin_anew, fork_under_supervisor, report_planned_exit
+from .worker_supervisor import fork_under_supervisor, report_planned_exit, request_restart
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -458,7 +458,7 @@ def _run_fast(work: Coroutine[Any, Any, None]) -> None:
 def _restart() -> None:
     """Restarts the worker, through its supervisor or exec. This ends any hung threads."""
     _flush()
-    begin_anew()
+    request_restart()
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 

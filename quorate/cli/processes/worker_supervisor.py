@@ -24,7 +24,7 @@ ENDING = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")  # No restart follows these.
 PAUSE_FIRST_SECONDS = 0.1
 PAUSE_MAX_SECONDS = 30.0
 STEADY_SECONDS = 60.0  # After this much uptime, the restart backoff is reset.
-LEFT, ANEW = b"left", b"anew"  # What a worker writes to the pipe before a planned exit.
+LEFT, RESTART = b"left", b"anew"  # What a worker writes to the pipe before a planned exit.
 
 _exit_pipe = -1  # In a supervised child, the write end of that pipe.
 
@@ -42,10 +42,10 @@ def report_planned_exit() -> None:
         os.write(_exit_pipe, LEFT)
 
 
-def begin_anew() -> None:
+def request_restart() -> None:
     """Asks the supervisor for a restart and exits. Returns if no supervisor would restart it."""
     if _exit_pipe >= 0:
-        os.write(_exit_pipe, ANEW)
+        os.write(_exit_pipe, RESTART)
         os._exit(0)
 
 
@@ -74,7 +74,7 @@ class _Supervisor:
             os.close(read_end)
             if last_message == LEFT or self._stop_signal or not self._restarts:
                 os._exit(code if code >= 0 else 128 - code)
-            if last_message == ANEW:
+            if last_message == RESTART:
                 continue
             if time.monotonic() - began_s > STEADY_SECONDS:
                 pause_s = PAUSE_FIRST_SECONDS

@@ -13,7 +13,7 @@ from ..command_helpers import Shown, ask, done, item, rows
 from ..options import Commands, leaf, moment, option, with_client
 from ..output import print_done, print_item, wants_json
 from ..pagination import all_of
-from ..undo import way_back
+from ..undo import undo_hint
 from . import backfill_and_rerun, create_apply_change, flags, next_runs_and_diff
 
 if TYPE_CHECKING:
@@ -212,4 +212,4 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
     response = await client.transport.request("DELETE", _path(args))
     undo = response.headers.get("X-Quorate-Undo")
     result = {"schedule_id": args.id, "deleted": True, "undo": undo}
-    return done(f"deleted schedule {args.id}{way_back(undo)}", result)
+    return done(f"deleted schedule {args.id}{undo_hint(undo)}", result)

@@ -86,12 +86,12 @@ async def plan(
     if prunes:
         named = {each.name for each in filed}
         gone = [name for name in compared.others if name not in named]
-        _require_familiar(steps, gone)
+        _require_overlap(steps, gone)
         steps += [Step(name=name, does="deleted") for name in gone]
     return steps
 
 
-def _require_familiar(steps: Sequence[Step], gone: Sequence[str]) -> None:
+def _require_overlap(steps: Sequence[Step], gone: Sequence[str]) -> None:
     """Raises UsageError if --prune would delete templates although the folder has none of the
     stored ones, which suggests the wrong folder."""
     if gone and not any(step.does in ("changed", "same", "refused") for step in steps):

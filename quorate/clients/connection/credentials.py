@@ -21,7 +21,7 @@ from ...wire.parsing.env_value_cleanup import bare
 from ...wire.parsing.text_encodings import decode_secret
 
 KEY_HEADER = "X-Quorate-Key"
-LOOK_SECONDS = 1.0  # The minimum time between two checks of the key file.
+POLL_SECONDS = 1.0  # The minimum time between two checks of the key file.
 
 
 class Credentials:
@@ -66,7 +66,7 @@ class Credentials:
 
     def key(self) -> str | None:
         """Returns the current key, and reloads the key file if it has changed."""
-        if self._file is not None and time.monotonic() - self._checked_at > LOOK_SECONDS:
+        if self._file is not None and time.monotonic() - self._checked_at > POLL_SECONDS:
             with contextlib.suppress(ValueError):  # The file may be half written.
                 self._reload()
         return self._key

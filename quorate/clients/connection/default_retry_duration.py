@@ -19,10 +19,10 @@ WEB_SERVERS = (
 )
 
 
-def serves_web() -> bool:
+def is_in_web_server() -> bool:
     """Returns whether the caller runs in a web server's process and outside of any job."""
     return CURRENT.get(None) is None and not sys.modules.keys().isdisjoint(WEB_SERVERS)
 
 
 def default_seconds() -> float:
-    return WEB_SECONDS if serves_web() else RETRY_SECONDS
+    return WEB_SECONDS if is_in_web_server() else RETRY_SECONDS

@@ -10,7 +10,7 @@ from ...errors import Conflict
 T = TypeVar("T")
 
 
-async def or_done(
+async def ignore_own_conflict(
     change: Awaitable[T], look: Callable[[], Awaitable[T]], is_done: Callable[[T], bool]
 ) -> T:
     """Returns the result of `change`. If a retry of it gets a Conflict, fetches the current state

@@ -51,9 +51,9 @@ async def call_blocking(function: Callable[[], T]) -> T:
     """Calls a function that blocks. On an event loop, the function gets a thread of its own."""
     if is_blocking():
         return function()
-    from ...utils.minimal_thread_pool import run_apart
+    from ...utils.minimal_thread_pool import run_in_daemon_thread
 
-    return await run_apart(function)
+    return await run_in_daemon_thread(function)
 
 
 @types.coroutine

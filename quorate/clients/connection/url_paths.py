@@ -9,12 +9,15 @@ from ...errors import ValidationError
 FOLDERS = (".", "..")  # URLs treat these as relative segments, even if percent-encoded.
 
 
-def path_of(noun: str, name: str, *verbs: str) -> str:
-    """Returns `/v1/<noun>/<name>/<verbs>`. Raises ValidationError for an empty name, . or .."""
+def path_of(resource_type: str, name: str, *verbs: str) -> str:
+    """Returns `/v1/<resource_type>/<name>/<verbs>`. Raises ValidationError if the name is empty,
+    `.` or `..`."""
     if not name or name in FOLDERS:
-        what = "job" if noun == "dlq" else noun.rpartition("/")[2].removesuffix("s")
+        what = (
+            "job" if resource_type == "dlq" else resource_type.rpartition("/")[2].removesuffix("s")
+        )
         given = f"{name!r} cannot be used as a name in a URL" if name else "the name or id is empty"
         raise ValidationError(
             f"the request does not name a valid {what}, so it was not sent: {given}"
         )
-    return "/".join(["/v1", noun, quote(name, safe=""), *verbs])
+    return "/".join(["/v1", resource_type, quote(name, safe=""), *verbs])

@@ -24,7 +24,7 @@ from ..upload_file_to_url import require_known, upload
 if TYPE_CHECKING:
     import tarfile
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 SILENCE_SECONDS = 120.0  # a large state takes a while before its first byte
 FEED_SILENCE_SECONDS = 10.0  # An idle node sends a keepalive every second.
 MANIFEST = "manifest.json"
@@ -56,8 +56,8 @@ class Backups:
         """
         await on_loop()
         with NewFile(Path(path)) as new:
-            async for piece in self._pieces(history, consistency):
-                new.file.write(piece)
+            async for chunk in self._chunks(history, consistency):
+                new.file.write(chunk)
             new.file.flush()
             manifest = await asyncio.to_thread(check, new.part)
             await asyncio.to_thread(new.publish)
@@ -94,8 +94,8 @@ class Backups:
             params = {"since": since.isoformat()}
             nodes = await self._by_reach(params, since)
         with NewFile(Path(path)) as new:
-            async for piece in self._fetched("GET", LOG, params, nodes=nodes):
-                new.file.write(piece)
+            async for chunk in self._fetched("GET", LOG, params, nodes=nodes):
+                new.file.write(chunk)
             await asyncio.to_thread(new.publish)
 
     async def log_bytes(self, since: datetime) -> int:
@@ -137,15 +137,15 @@ class Backups:
         reached, params = Reached(), {"after": str(after)}
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
-            pieces = self._fetched("GET", "/v1/cluster/log/entries", params, FEED_SILENCE_SECONDS)
-            async for piece in pieces:
-                file.write(piece)
+            chunks = self._fetched("GET", "/v1/cluster/log/entries", params, FEED_SILENCE_SECONDS)
+            async for chunk in chunks:
+                file.write(chunk)
                 file.flush()
-                for index in reached.hear(piece):
+                for index in reached.hear(chunk):
                     after = index
                 yield after
 
-    def _pieces(self, history: bool, consistency: Consistency | None) -> AsyncIterator[bytes]:
+    def _chunks(self, history: bool, consistency: Consistency | None) -> AsyncIterator[bytes]:
         params = {"history": "true" if history else "false"}
         if consistency is not None:
             params["consistency"] = consistency
@@ -173,9 +173,9 @@ class Backups:
                         response = Response(answer.status, answer.headers, await answer.read())
                         last = refuse(response)
                         continue
-                    async for piece in answer.content.iter_chunked(PIECE_BYTES):
+                    async for chunk in answer.content.iter_chunked(CHUNK_BYTES):
                         began = True
-                        yield piece
+                        yield chunk
                     return
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 last = Unavailable(f"{node}: {str(error) or type(error).__name__}")
@@ -193,8 +193,8 @@ def check(path: Path) -> dict[str, Any]:
             manifest: dict[str, Any] = msgspec.json.decode(_part(tar, MANIFEST).read())
             for name, expected in manifest["parts"].items():
                 found, part = hashlib.sha256(), _part(tar, name)
-                while piece := part.read(PIECE_BYTES):
-                    found.update(piece)
+                while chunk := part.read(CHUNK_BYTES):
+                    found.update(chunk)
                 if found.hexdigest() != expected["sha256"]:
                     raise QuorateError(f"the backup's part {name} arrived damaged: try again")
     except (tarfile.TarError, msgspec.DecodeError, KeyError, OSError) as error:

@@ -17,7 +17,7 @@ from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, refuse
 
 SILENT_SECONDS = 40.0  # Nodes send keepalives more often than this.
 PAUSE_SECONDS = 0.2
-PATIENCE_SECONDS = 30.0  # How long to retry while no node responds.
+RECONNECT_TIMEOUT_SECONDS = 30.0  # How long to retry while no node responds.
 CONNECTED = "connected"
 
 
@@ -74,9 +74,9 @@ class _Deduplicator:
 
 
 async def follow(transport: Transport, job_id: str) -> AsyncIterator[JobEvent]:
-    """Yields a job's events without duplicates until the job ends. Raises as `told_of` does."""
+    """Yields a job's events without duplicates until the job ends. Raises as `events_of` does."""
     deduplicator = _Deduplicator()
-    async for kind, data in told_of(transport, job_id):
+    async for kind, data in events_of(transport, job_id):
         if kind == CONNECTED:
             deduplicator.reconnected()
         elif (event := deduplicator.read(kind, data)) is not None:
@@ -89,7 +89,7 @@ class EventCursor:
     last_id = ""
 
 
-async def told_of(
+async def events_of(
     transport: Transport, job_id: str, seen: EventCursor | None = None, query: str = ""
 ) -> AsyncIterator[tuple[str, bytes]]:
     """Yields (kind, data) for each server-sent event of a job up to "end", and CONNECTED before
@@ -128,7 +128,7 @@ async def told_of(
             heard_at = time.monotonic()
         if trouble:
             transport.leave(node)
-            patience_seconds = max(PATIENCE_SECONDS, transport.retry_seconds or 0.0)
+            patience_seconds = max(RECONNECT_TIMEOUT_SECONDS, transport.retry_seconds or 0.0)
             if time.monotonic() - heard_at > patience_seconds:
                 raise Unavailable(trouble)
         await transport.pause(PAUSE_SECONDS, trouble)

@@ -10,7 +10,7 @@ import msgspec
 
 from ..current_job import waiting_for_others
 from ..response_types import JobView
-from .job_event_stream import EventCursor, told_of
+from .job_event_stream import EventCursor, events_of
 
 if TYPE_CHECKING:
     from ...wire.durable import Name
@@ -33,12 +33,12 @@ class Gap(msgspec.Struct, frozen=True):
     pieces: int | None = None
 
 
-class _Piece(msgspec.Struct):
+class _Chunk(msgspec.Struct):
     value: Any = None
     step: msgspec.Raw = msgspec.Raw(b"")
 
 
-_read_piece = msgspec.json.Decoder(_Piece).decode
+_read_chunk = msgspec.json.Decoder(_Chunk).decode
 _read_gap = msgspec.json.Decoder(Gap).decode
 
 
@@ -61,7 +61,7 @@ class Stream(Generic[R]):
     async def __aiter__(self) -> AsyncIterator[Any]:
         if self._ended is None:
             with waiting_for_others():
-                async for kind, data in told_of(
+                async for kind, data in events_of(
                     self._transport, self._handle.id, self._seen, self._query
                 ):
                     if kind == "end":
@@ -75,13 +75,13 @@ class Stream(Generic[R]):
             self._result = [await self._handle.result_in(self._ended)]
 
     def _read(self, kind: str, data: bytes) -> Iterator[Any]:
-        piece = _read_piece(data)
-        step = bytes(piece.step)
+        chunk = _read_chunk(data)
+        step = bytes(chunk.step)
         if self._only not in (None, step):
             return
         if kind == "piece":
             self._steps.add(step)
-            yield piece.value
+            yield chunk.value
         elif step in self._steps:  # Otherwise the reader has nothing to discard.
             self._steps.discard(step)
             yield Restart(_name_in(step))

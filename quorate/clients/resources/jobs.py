@@ -15,7 +15,7 @@ from ...wire.durable import Name, SavedStep, name_text
 from ...wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
 from .. import payloads
 from ..app_release import known_release
-from ..connection.own_retry_conflicts import or_done
+from ..connection.own_retry_conflicts import ignore_own_conflict
 from ..job_request_builder import SubmitOptions, option_fields
 from ..pagination import walk
 from ..response_types import read
@@ -98,7 +98,9 @@ class Jobs(Resource[JobView]):
     async def cancel(self, job_id: str) -> JobView:
         """Cancels a job. Raises Conflict if it has already finished."""
         change = self._ask(JobView, "POST", self._at(job_id, "cancel"))
-        return await or_done(change, lambda: self.get(job_id), lambda job: job.status == CANCELLED)
+        return await ignore_own_conflict(
+            change, lambda: self.get(job_id), lambda job: job.status == CANCELLED
+        )
 
     async def retry(
         self,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Self
 from ...errors import Conflict, LockLost, QuorateError
 from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView
 from ..current_job import CURRENT
-from ..deadlock_detection import LOCK_OWNERS, unless_endless
+from ..deadlock_detection import LOCK_OWNERS, detecting_deadlock
 from ..durations import Duration, to_seconds
 from .base import Paged, Readable
 
@@ -119,7 +119,7 @@ class Lock:
         lost."""
         if get_context := CURRENT.get(None):
             self._owner = f"job {get_context().job_id} at {self._owner.rpartition(' ')[2]}"
-        async with unless_endless(self._locks._transport, self._wait_seconds, lock=self.name):
+        async with detecting_deadlock(self._locks._transport, self._wait_seconds, lock=self.name):
             view = await self._acquire()
         self.fence = view.fence
         self._renewing = asyncio.create_task(self._renew(inside))

@@ -24,8 +24,8 @@ from ...wire.templates import (
     TemplateHistory,
     TemplateRequest,
     TemplateView,
+    add_activation_counts,
     version_before,
-    with_more,
 )
 from ...wire.workflows import WorkflowView
 from .. import payloads
@@ -170,7 +170,7 @@ class Templates(Named[TemplateView]):
         while part.more:
             rest = ActivateRequest(total.version, reason, total.version, pending, replay_failed)
             part = await self._activate(name, rest)
-            total = with_more(total, part)
+            total = add_activation_counts(total, part)
         return total
 
     async def _activate(self, name: str, body: ActivateRequest) -> ActivatedTemplate:

@@ -40,9 +40,9 @@ from .. import payloads
 from ..batching import is_about_trace
 from ..child_jobs import BAD, awaited, claim, is_repeated
 from ..connection import sync_async_bridge
-from ..connection.own_retry_conflicts import or_done
+from ..connection.own_retry_conflicts import ignore_own_conflict
 from ..current_job import CURRENT, comes_first, inherited_time, waiting_for_others
-from ..deadlock_detection import unless_endless
+from ..deadlock_detection import detecting_deadlock
 from ..durations import Duration, to_seconds
 from ..job_request_builder import FIRST, JobRequest
 from ..large_outputs import LargeOutputs
@@ -194,7 +194,7 @@ class Workflows(Resource[WorkflowView]):
         """Cancels the workflow's jobs and runs the undo (compensation) of its completed steps.
         Raises Conflict if it has finished."""
         change = self._act(workflow_id, "cancel", {}, replayable=True)
-        return await or_done(change, lambda: self.get(workflow_id), _is_cancelled)
+        return await ignore_own_conflict(change, lambda: self.get(workflow_id), _is_cancelled)
 
     async def pause(self, workflow_id: str) -> WorkflowView:
         """Stops the workflow from submitting further jobs. Jobs already submitted continue."""
@@ -338,7 +338,7 @@ class Run:
         transport = self._workflows._transport
         with waiting_for_others(), awaited(self._workflows._cancel_all, self.id):
             try:
-                async with unless_endless(transport, timeout, workflow_id=self.id):
+                async with detecting_deadlock(transport, timeout, workflow_id=self.id):
                     return await self._wait(timeout)
             except Conflict as error:
                 if error.code != TooManyWaiting.code:

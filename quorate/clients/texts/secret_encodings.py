@@ -14,7 +14,7 @@ from urllib.parse import quote, quote_plus
 
 import msgspec
 
-PIECE_CHARACTERS = 8  # Shorter fragments of a secret are not masked.
+FRAGMENT_CHARACTERS = 8  # Shorter fragments of a secret are not masked.
 WRAPPED_AT = 76  # `base64` and mail break lines there
 PLAIN_FIELDS = ("type",)  # such as "service_account"
 
@@ -25,7 +25,7 @@ _MARKUP_AND_MORE = re.compile(r"""\\"|[<>&'+`]""")
 
 def forms_of(secret: str) -> Iterator[str]:
     """Yields the strings to mask for a secret, possibly with duplicates. Each has at least
-    PIECE_CHARACTERS characters."""
+    FRAGMENT_CHARACTERS characters."""
     for text in (secret, *_texts_in(secret)):
         for whole in {
             text,
@@ -33,7 +33,7 @@ def forms_of(secret: str) -> Iterator[str]:
         }:  # Environment variables often hold escaped line breaks.
             lines = whole.splitlines()
             for part in (whole, *lines) if len(lines) > 1 else (whole,):
-                if len(part) >= PIECE_CHARACTERS:
+                if len(part) >= FRAGMENT_CHARACTERS:
                     yield from _written(part)
             yield from _as_base64(whole)
 
@@ -52,7 +52,7 @@ def _texts_in(secret: str) -> Iterator[str]:
             left += (inner for name, inner in value.items() if name not in PLAIN_FIELDS)
         elif isinstance(value, list):
             left += value
-        elif isinstance(value, str) and len(value) >= PIECE_CHARACTERS and "://" not in value:
+        elif isinstance(value, str) and len(value) >= FRAGMENT_CHARACTERS and "://" not in value:
             yield value
 
 
@@ -76,7 +76,7 @@ def _in_quotes(text: str) -> tuple[str, str]:
 def _as_json(part: str) -> set[str]:
     """Returns the ways in which the JSON encoders of common languages escape `part`."""
     plain, ascii_only = _in_quotes(part)
-    upper = _ESCAPE.sub(_with_large_letters, ascii_only)  # Java
+    upper = _ESCAPE.sub(_with_uppercase_hex, ascii_only)  # Java
     return {
         plain,
         ascii_only,
@@ -88,7 +88,7 @@ def _as_json(part: str) -> set[str]:
     }
 
 
-def _with_large_letters(escape: re.Match[str]) -> str:
+def _with_uppercase_hex(escape: re.Match[str]) -> str:
     return f"\\u{escape[1].upper()}" if escape[1] else escape[0]
 
 
@@ -99,10 +99,10 @@ def _as_base64(text: str) -> Iterator[str]:
     for before in range(3):
         code = b64encode(b" " * before + raw).decode().rstrip("=")
         inner = code[(0, 2, 3)[before] : len(code) - bool((before + len(raw)) % 3)]
-        if len(inner) < PIECE_CHARACTERS:
+        if len(inner) < FRAGMENT_CHARACTERS:
             continue
         yield inner
         yield inner.translate({ord("+"): "-", ord("/"): "_"})
         if not before:
             wrapped = (inner[at : at + WRAPPED_AT] for at in range(0, len(inner), WRAPPED_AT))
-            yield from (line for line in wrapped if len(line) >= PIECE_CHARACTERS)
+            yield from (line for line in wrapped if len(line) >= FRAGMENT_CHARACTERS)

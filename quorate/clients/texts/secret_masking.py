@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from .secret_encodings import PIECE_CHARACTERS, forms_of
+from .secret_encodings import FRAGMENT_CHARACTERS, forms_of
 
 HIDDEN = "(hidden)"
 
@@ -59,7 +59,7 @@ class Mask:
         self.add(secrets)
 
     def add(self, secrets: Iterable[str]) -> None:
-        """Adds secrets to hide. Each must have at least PIECE_CHARACTERS characters."""
+        """Adds secrets to hide. Each must have at least FRAGMENT_CHARACTERS characters."""
         new = [each for each in dict.fromkeys(secrets) if each not in self._secrets]
         # Rebuild the index with the newest secrets.
         if len(self._secrets) + len(new) > SECRETS_MAX:
@@ -69,10 +69,10 @@ class Mask:
         for each in new:
             self._secrets[each] = None
             for form in dict.fromkeys(forms_of(each)):
-                self._look_for(form)
+                self._add_pattern(form)
 
-    def _look_for(self, form: str) -> None:
-        start, end = form[:PIECE_CHARACTERS], form[-PIECE_CHARACTERS:]
+    def _add_pattern(self, form: str) -> None:
+        start, end = form[:FRAGMENT_CHARACTERS], form[-FRAGMENT_CHARACTERS:]
         self._starts.setdefault(start, {})[form] = None
         self._ends.setdefault(end, {})[form] = None
         self._longest = max(self._longest, len(form))
@@ -83,7 +83,7 @@ class Mask:
 
     def _places(self, text: str) -> list[int]:
         """Returns the offsets in `text` at which a secret may start."""
-        starts, size = self._starts, PIECE_CHARACTERS
+        starts, size = self._starts, FRAGMENT_CHARACTERS
         if len(starts) > FEW:
             return [at for at in range(len(text) - size + 1) if text[at : at + size] in starts]
         places = []
@@ -99,7 +99,7 @@ class Mask:
         starts, done = self._starts, 0
         for at in self._places(text):
             if at >= done:
-                start = text[at : at + PIECE_CHARACTERS]
+                start = text[at : at + FRAGMENT_CHARACTERS]
                 ends = (at + length for length in self._sizes.get(start, ()))
                 done = next((end for end in ends if text[at:end] in starts[start]), done)
                 if done > at:
@@ -136,7 +136,7 @@ class Mask:
 
     def _without_ends(self, text: str) -> str:
         """Hides a partial secret at either end of `text`, which may have been truncated."""
-        size = PIECE_CHARACTERS
+        size = FRAGMENT_CHARACTERS
         for at in range(max(len(text) - self._longest, 0), len(text) - size + 1):
             known = tuple(self._starts.get(text[at : at + size], ()))
             if any(form.startswith(text[at:]) for form in known):

@@ -319,7 +319,7 @@ class WorkerSender(Sender):
     def store(self) -> Store:
         return Store(self.app, self.context.queue, self.tenant_prefix)
 
-    def go_on(self, request: Request, value: Any, *, waits: bool = True) -> None:
+    def send_successors(self, request: Request, value: Any, *, waits: bool = True) -> None:
         """Sends the callbacks and the next step. The task may have changed both in its request.
         Without `waits`, a temporary error is raised at once, and the caller has to call again."""
         lineage = {"parent_id": request.id, "root_id": request.root_id}
@@ -336,7 +336,7 @@ class WorkerSender(Sender):
             self._waits = True
 
     def _was_sent(self, series: str, plan: Plan, member: Member | None = None) -> bool:
-        """Whether `go_on` has submitted this plan in an earlier attempt of the job."""
+        """Whether `send_successors` has submitted this plan in an earlier attempt of the job."""
         if self.context.attempt == 1 or (first := next(plans.tasks_in(plan), None)) is None:
             return False
         is_chord = isinstance(plan[0], group) and len(plan[0]) and (plan[1:] or member)

@@ -162,7 +162,7 @@ class Settings(MutableMapping[str, Any]):
         self._values: dict[str, Any] = {}  # Set directly; these override the source.
         self._named: tuple[Any, str] | None = None
         self._source = Source({}, "")
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._on_ready = on_ready
         self._is_ready = False
         for name, value in given.items():
@@ -232,9 +232,9 @@ class Settings(MutableMapping[str, Any]):
         unused = [
             name
             for name, value in self.items()
-            if (name not in USED or name in INSTEAD) and name not in self._told and value
+            if (name not in USED or name in INSTEAD) and name not in self._warned and value
         ]
-        self._told |= {*unused}
+        self._warned |= {*unused}
         ways = [f"{name} ({INSTEAD[name]})" for name in unused if name in INSTEAD]
         rest = sorted(name for name in unused if name not in INSTEAD and _is_celerys(name))
         if told := sorted(ways) + rest:

@@ -249,14 +249,14 @@ def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoi
         request.stored_result = encode(value) if _stores_result(task, message) else None
         output = _output(message, request, request.stored_result)
         try:
-            sender.go_on(request, value, waits=False)
+            sender.send_successors(request, value, waits=False)
         except (QuorateError, OperationalError) as error:
             if not is_temporary(error):
                 raise
             if _save_result(sender, request, value, kept):
                 deferral = _deferral(error)
             else:
-                sender.go_on(request, value)
+                sender.send_successors(request, value)
 
     outcome = execute(task, request, on_return)
     value = outcome.value
@@ -315,7 +315,7 @@ def _resume(task: Task, sender: WorkerSender, request: Request, kept: RetryCheck
     if returned.chain is not None:
         request.chain = decode(returned.chain)
     try:
-        sender.go_on(request, decode(returned.value), waits=False)
+        sender.send_successors(request, decode(returned.value), waits=False)
     except (QuorateError, OperationalError) as error:
         if is_temporary(error) and time.time() - returned.at < DEFER_SECONDS_MAX:
             raise _deferral(error) from error

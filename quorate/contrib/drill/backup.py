@@ -6,11 +6,11 @@ import time
 from collections.abc import Sequence
 
 from . import criteria, drill_job_helpers
-from .shared_restore_steps import Restoring
+from .shared_restore_steps import RestoreDrill
 from .step import Step
 
 
-class BackupDrill(Restoring):
+class BackupDrill(RestoreDrill):
     """Checks that every job acknowledged before the backup is restored unchanged."""
 
     name = "backup"
@@ -18,15 +18,15 @@ class BackupDrill(Restoring):
 
     def steps(self) -> Sequence[Step]:
         return (
-            Step("baseline", "start two workers on the drill's queue", self.hire),
+            Step("baseline", "start two workers on the drill's queue", self.start_workers),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.look),
+            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
             Step("fault", "take a backup, then treat the cluster as lost", self.take_and_lose),
             Step("recovery", "verify the backup file", self.check_file),
             Step("recovery", "restore it into one local node", self.restore),
             Step("recovery", "start the node", self.start),
             Step("recovery", "start workers there, run a job", self.begin_work),
-            Step("validation", "read the live jobs again", self.look_again),
+            Step("validation", "read the live jobs again", self.resample),
             Step("validation", "compare the restored jobs and counts", self.compare_restored),
             Step("validation", "check that no acknowledged job is lost", self.check_acknowledged),
             Step("validation", "check that the live cluster is unchanged", self.compare),
@@ -40,8 +40,8 @@ class BackupDrill(Restoring):
         return text
 
     async def check_acknowledged(self) -> str | None:
-        own = [i for i in self.looked_at if i in self.before]
+        own = [i for i in self.expected_jobs if i in self.before]
         known = await drill_job_helpers.statuses(self.away, own)
-        self.scene.report.rpo_jobs = len(set(own) - set(known))
-        self.scene.judge(criteria.nothing_lost("RPO", own, known))
+        self.context.report.rpo_jobs = len(set(own) - set(known))
+        self.context.judge(criteria.nothing_lost("RPO", own, known))
         return None

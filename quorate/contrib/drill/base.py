@@ -9,7 +9,7 @@ from ...clients.client import Client
 from ...clients.response_types import FINISHED
 from . import criteria, drill_job_helpers
 from . import job_comparison as compare
-from .drill_context import SHARE_OF_SUCCESS, Scene
+from .drill_context import SHARE_OF_SUCCESS, DrillContext
 from .drill_job_helpers import Counts, Jobs, TestJobs
 from .step import Step
 
@@ -17,16 +17,16 @@ TEST_JOBS_SECONDS = 300.0
 RUNNING = 8
 
 
-class Script:
+class Drill:
     """A drill. Subclasses list their steps, which pass data to each other through attributes."""
 
     name = ""
     summary = ""
     rto_goal_seconds = 120.0
 
-    def __init__(self, scene: Scene) -> None:
-        self.scene = scene
-        self.client = scene.client
+    def __init__(self, context: DrillContext) -> None:
+        self.context = context
+        self.client = context.client
         self.before: Jobs = {}  # the drill's own jobs
         self.others: Jobs = {}  # A random sample of the cluster's other jobs.
         self.counts: Counts | None = None
@@ -40,31 +40,31 @@ class Script:
 
     @property
     def rto_goal(self) -> float:
-        asked = self.scene.options.rto_seconds
+        asked = self.context.options.rto_seconds
         return self.rto_goal_seconds if asked is None else asked
 
     # -- steps that drills share -----------------------------------------------------------------
 
-    async def hire(self) -> str | None:
+    async def start_workers(self) -> str | None:
         """Starts two workers on the drill's queue."""
-        await self.scene.crew.hire(2)
+        await self.context.pool.start_workers(2)
         return None
 
     async def fill(self) -> str | None:
         """Submits test jobs in every state."""
-        await self.scene.test_jobs.fill(RUNNING, str(self.scene.release))
-        return ", ".join(f"{len(ids)} {kind}" for kind, ids in self.scene.test_jobs.ids.items())
+        await self.context.test_jobs.fill(RUNNING, str(self.context.release))
+        return ", ".join(f"{len(ids)} {kind}" for kind, ids in self.context.test_jobs.ids.items())
 
-    async def look(self) -> str | None:
+    async def record_baseline(self) -> str | None:
         """Records the baseline: counts, the drill's own jobs and a random sample of other jobs."""
-        options = self.scene.options
+        options = self.context.options
         self.counts = await drill_job_helpers.counts(self.client)
-        self.before = await drill_job_helpers.fetch(self.client, self.scene.test_jobs.all_ids)
-        top = int(self.scene.announcement)
+        self.before = await drill_job_helpers.fetch(self.client, self.context.test_jobs.all_ids)
+        top = int(self.context.announcement)
         drawn = await drill_job_helpers.draw(self.client, top, options.sample, self.live_only)
         self.others = await drill_job_helpers.fetch(self.client, drawn)
         if len(self.others) < options.sample:
-            self.scene.report.notes.append(
+            self.context.report.notes.append(
                 f"{options.sample} random jobs were to be compared; the cluster had "
                 f"{len(self.others)} that were not the drill's own."
             )
@@ -81,7 +81,7 @@ class Script:
         own = await drill_job_helpers.fetch(self.client, self.before)
         others = await drill_job_helpers.fetch(self.client, self.others)
         before, after = map(compare.by_status, (self.before.values(), own.values()))
-        judge = self.scene.judge
+        judge = self.context.judge
         judge(criteria.same_counts("counts of the drill's jobs", before, after))
         untouched = {i: job for i, job in self.before.items() if i not in self.touched}
         judge(
@@ -91,7 +91,7 @@ class Script:
         )
         judge(
             criteria.no_differences(
-                "random jobs", len(self.others), compare.moved_on(self.others, others)
+                "random jobs", len(self.others), compare.unexpected_changes(self.others, others)
             )
         )
         return None
@@ -104,21 +104,21 @@ class Script:
     async def run_test_jobs(self, client: Client | None = None) -> str | None:
         """Runs many short jobs to completion, in `client`'s cluster if one is given."""
         began = time.monotonic()
-        options, where = self.scene.options, client or self.client
-        batch, count = TestJobs(where, self.scene.queue, options.minutes), options.jobs
+        options, where = self.context.options, client or self.client
+        batch, count = TestJobs(where, self.context.queue, options.minutes), options.jobs
         await batch.submit("test", "drill.quick", list(range(count)))
         found = await drill_job_helpers.until_status(
             where, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS
         )
-        self.scene.judge(criteria.succeeded("test jobs", count, found, SHARE_OF_SUCCESS))
+        self.context.judge(criteria.succeeded("test jobs", count, found, SHARE_OF_SUCCESS))
         return f"{count} jobs in {criteria.seconds_text(time.monotonic() - began)}"
 
-    async def let_end(self, client: Client | None = None) -> str | None:
+    async def release_running_jobs(self, client: Client | None = None) -> str | None:
         """Releases the running jobs, and checks that they complete."""
-        self.scene.release.touch()
-        ids = self.scene.test_jobs.ids["running"]
+        self.context.release.touch()
+        ids = self.context.test_jobs.ids["running"]
         found = await drill_job_helpers.until_status(client or self.client, ids, FINISHED, 60.0)
-        self.scene.judge(
+        self.context.judge(
             criteria.same_counts("running jobs, once released", {"completed": len(ids)}, found)
         )
         return None

@@ -169,10 +169,10 @@ def run_drill(args: argparse.Namespace) -> int:
     if folder is not None:
         try:
             page, _ = write(report, folder)
-            _say(f"report: {page}")
+            _print_progress(f"report: {page}")
         except OSError as error:  # The report is still printed.
             is_saved = False
-            _say(f"the report could not be written: {error}")
+            _print_progress(f"the report could not be written: {error}")
     try:
         print_done(args, markdown(report), report)
         sys.stdout.flush()
@@ -188,7 +188,7 @@ def _with_long_retries(args: argparse.Namespace) -> argparse.Namespace:
     return args
 
 
-def _say(text: str) -> None:
+def _print_progress(text: str) -> None:
     """Prints progress on stderr. A closed terminal or pipe must not prevent the cleanup."""
     try:
         print(text, file=sys.stderr, flush=True)
@@ -248,20 +248,20 @@ def _kept_log(folder: str) -> Path:
 async def _run(client: Client, name: str, options: Options) -> Report:
     import asyncio
 
-    from .drill_context import Scene
+    from .drill_context import DrillContext
     from .drill_registry import SCRIPTS
     from .runner import run
 
     loop = asyncio.get_running_loop()
 
-    def began(scene: Scene) -> None:
+    def began(context: DrillContext) -> None:
         ends = [signal.SIGINT, signal.SIGTERM]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # Keep running under nohup.
             ends.append(signal.SIGHUP)
         for number in ends:
-            loop.add_signal_handler(number, scene.abort, f"signal {number.name}")
+            loop.add_signal_handler(number, context.abort, f"signal {number.name}")
 
-    return await run(SCRIPTS[name], client, options, _say, began)
+    return await run(SCRIPTS[name], client, options, _print_progress, began)
 
 
 def run_abort(args: argparse.Namespace) -> None:

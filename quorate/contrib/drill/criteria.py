@@ -87,7 +87,7 @@ def nothing_lost(name: str, acknowledged: Collection[str], known: Collection[str
     return Criterion(name, f"all {len(acknowledged)} acknowledged jobs", found, not missing)
 
 
-def no_holes(name: str, acknowledged: Sequence[str], known: Collection[str]) -> Criterion:
+def no_gaps(name: str, acknowledged: Sequence[str], known: Collection[str]) -> Criterion:
     """Passes if the missing jobs are a suffix of the acknowledged ones, with no gap in the
     middle."""
     there = set(known)

@@ -14,7 +14,7 @@ from ...clients.client import Client
 from .criteria import Criterion
 from .drill_job_helpers import TestJobs
 from .report import Report
-from .worker_pool import Crew
+from .worker_pool import WorkerPool
 
 PROBE_SECONDS = 2.0
 SHARE_OF_SUCCESS = 0.99
@@ -36,7 +36,7 @@ class Options:
     to: str = ""  # The standby region.
 
 
-class Scene:
+class DrillContext:
     """The state that the engine and the steps of one drill share."""
 
     def __init__(
@@ -59,7 +59,7 @@ class Scene:
         self.announcement = ""
         self.abort_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.release = folder / "release"  # the file that the running jobs wait for
-        self.crew = Crew(folder, client.transport.nodes, queue, cell)
+        self.pool = WorkerPool(folder, client.transport.nodes, queue, cell)
         self.test_jobs = TestJobs(client, queue, options.minutes)
 
     def abort(self, reason: str) -> None:

@@ -51,7 +51,7 @@ class Counts(NamedTuple):
         return self.totals["submitted"] + self.totals["revived"] - ended
 
     @property
-    def astray(self) -> int:
+    def unaccounted(self) -> int:
         """Jobs that neither ended nor are present. This should always be 0."""
         return self.unended - self.present
 

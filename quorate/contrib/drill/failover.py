@@ -12,8 +12,8 @@ from ...errors import QuorateError
 from . import criteria, drill_job_helpers
 from .attempt_journal import Run
 from .background_load import Load, longest_gap
-from .base import Script
-from .drill_context import Scene
+from .base import Drill
+from .drill_context import DrillContext
 from .kill_and_restart_leader import Command
 from .step import DrillError, Step
 
@@ -23,32 +23,32 @@ RESTART_SECONDS = 10.0  # Until the start command is repeated.
 POLL_SECONDS = 0.05
 
 
-class Failover(Script):
+class Failover(Drill):
     """Checks that no acknowledged job is lost, running jobs continue, and the outage is short."""
 
     name = "failover"
     summary = "The leader hands over (or is killed) under 20 submissions a second."
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
-        self.load = Load(self.client, scene.queue)
+    def __init__(self, context: DrillContext) -> None:
+        super().__init__(context)
+        self.load = Load(self.client, context.queue)
         self.leader = ("", "")  # Id and HTTP address of the original leader.
         self.fault_at = 0.0
         self.killing: Command | None = None
 
     def steps(self) -> Sequence[Step]:
-        kill = self.scene.options.kill_command
+        kill = self.context.options.kill_command
         fault = "kill the leader with the operator's command" if kill else "hand leadership over"
         return (
-            Step("baseline", "start two workers on the drill's queue", self.hire),
+            Step("baseline", "start two workers on the drill's queue", self.start_workers),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.look),
+            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
             Step("baseline", "run light load without a fault", self.begin_load),
             Step("fault", fault, self.kill if kill else self.hand_over),
             Step("recovery", "wait for another leader and for submissions", self.wait),
             Step("validation", "check the gaps and the acknowledged jobs", self.check_load),
             Step("validation", "compare jobs and counts", self.compare),
-            Step("validation", "let the running jobs end", self.let_end),
+            Step("validation", "let the running jobs end", self.release_running_jobs),
             Step("validation", "run the test jobs", self.run_test_jobs),
             Step("failback", "return leadership to the original leader", self.fail_back),
         )
@@ -68,7 +68,7 @@ class Failover(Script):
         """Records the leader just before the fault, so that the fault hits the current leader."""
         view = await self.client.cluster(consistency="leader")
         self.leader = (view["leader_id"], view["leader"])
-        self.scene.report.notes.append(f"The leader was {self.leader[0]}.")
+        self.context.report.notes.append(f"The leader was {self.leader[0]}.")
         return view
 
     async def hand_over(self) -> str | None:
@@ -81,11 +81,11 @@ class Failover(Script):
         view = await self._note_leader()
         check_majority(view["members"], self.leader[0])
         self.fault_at = time.monotonic()
-        self.killing = self._command("kill", self.scene.options.kill_command)
+        self.killing = self._command("kill", self.context.options.kill_command)
         return await self.killing.done()
 
     def _command(self, name: str, words: Sequence[str]) -> Command:
-        return Command([*words, *self.leader], self.scene.folder / f"{name}-command.log")
+        return Command([*words, *self.leader], self.context.folder / f"{name}-command.log")
 
     async def wait(self) -> str | None:
         give_up_at = self.fault_at + self.rto_goal
@@ -110,12 +110,12 @@ class Failover(Script):
             return ""
 
     @property
-    def patience_seconds(self) -> float:
+    def load_timeout_seconds(self) -> float:
         """How long the jobs of the load may take to complete."""
         return self.rto_goal
 
     async def check_load(self) -> str | None:
-        report, judge, goal = self.scene.report, self.scene.judge, self.rto_goal
+        report, judge, goal = self.context.report, self.context.judge, self.rto_goal
         acks = self.load.acks
         gap = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_seconds = gap
@@ -123,9 +123,9 @@ class Failover(Script):
         judge(criteria.within("RTO", gap, goal))
         ids = [ack.job_id for ack in acks]
         ended = await drill_job_helpers.until_status(
-            self.client, ids, ("completed",), self.patience_seconds
+            self.client, ids, ("completed",), self.load_timeout_seconds
         )
-        starts = first_starts(self.scene.crew.runs(), ids)
+        starts = first_starts(self.context.pool.runs(), ids)
         last = max(starts) if len(starts) == len(ids) else time.monotonic()
         gap = longest_gap(starts, self.fault_at, last)
         judge(criteria.within("longest time without a job start", gap, goal))
@@ -155,7 +155,7 @@ class Failover(Script):
                 now = await self._leader_now("leader")
             if now == leader or time.monotonic() > give_up_at:
                 break
-        self.scene.judge(criteria.holds("leader after failback", leader, now))
+        self.context.judge(criteria.holds("leader after failback", leader, now))
         if problem is not None:
             raise problem
         return detail if now == leader else obstacle
@@ -164,7 +164,7 @@ class Failover(Script):
         """Runs the start command if a kill was begun, whichever node seems to lead. It is called
         repeatedly, because right after a kill many tools still consider the node running. An error
         is returned instead of raised, since something else may start the node."""
-        words = self.scene.options.start_command
+        words = self.context.options.start_command
         if self.killing is None or not words:
             return None, None
         try:

@@ -18,7 +18,7 @@ MOVING = frozenset(
      "finished_at", "worker_id", "error_message", "error_type", "output", "progress"}
 )  # fmt: skip
 # Fields that depend on the time of the request and on the available workers.
-PASSING = frozenset({"reason", "next_run", "progress"})
+VOLATILE_FIELDS = frozenset({"reason", "next_run", "progress"})
 
 
 def by_status(jobs: Iterable[Job]) -> dict[str, int]:
@@ -28,13 +28,13 @@ def by_status(jobs: Iterable[Job]) -> dict[str, int]:
 def unchanged(before: Jobs, after: Jobs) -> list[str]:
     """Compares jobs that must not have changed. Returns one line per different field or missing
     job."""
-    return _each(before, after, lambda a, b: _fields(a, b, PASSING))
+    return _each(before, after, lambda a, b: _fields(a, b, VOLATILE_FIELDS))
 
 
-def moved_on(before: Jobs, after: Jobs) -> list[str]:
+def unexpected_changes(before: Jobs, after: Jobs) -> list[str]:
     """Compares users' jobs. Finished ones must be unchanged, and others may only have
     progressed."""
-    return _each(before, after, _went_on)
+    return _each(before, after, _progress_differences)
 
 
 def without_ended_before_backup(first: Jobs, second: Jobs, restored: Jobs) -> dict[str, Job]:
@@ -86,9 +86,9 @@ def _short(value: Any) -> str:
     return text if len(text) <= 60 else text[:57] + "..."
 
 
-def _went_on(a: Job, b: Job) -> list[str]:
+def _progress_differences(a: Job, b: Job) -> list[str]:
     if a["status"] in FINISHED:
-        return _fields(a, b, PASSING)
+        return _fields(a, b, VOLATILE_FIELDS)
     found = _fields(a, b, MOVING)
     for name in ("attempt", "failures"):
         if b.get(name, 0) < a.get(name, 0):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from .step import DrillError
 
-LIFE_SECONDS = 120.0
+COMMAND_SECONDS = 120.0
 POLL_SECONDS = 0.02
 SHIELDED = ("/bin/sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
 
@@ -39,10 +39,10 @@ class Command:
     garbage collected: a start command that never returns may be the node itself."""
 
     def __init__(self, words: Sequence[str], log: Path) -> None:
-        """Starts the command, with a timeout of `LIFE_SECONDS`. Raises OSError."""
+        """Starts the command, with a timeout of `COMMAND_SECONDS`. Raises OSError."""
         self._text = shlex.join(words)
         self._log = log
-        self._seconds = LIFE_SECONDS
+        self._seconds = COMMAND_SECONDS
         self._give_up_at = time.monotonic() + self._seconds
         with log.open("ab") as out:
             self._process = subprocess.Popen(

@@ -11,7 +11,7 @@ from typing import Any
 from ...errors import Conflict, QuorateError
 from . import criteria, drill_job_helpers
 from .background_load import longest_gap
-from .drill_context import Scene
+from .drill_context import DrillContext
 from .failover import BACK_SECONDS, WATCH_SECONDS, Failover
 from .kill_and_restart_leader import Command
 from .step import DrillError, Step
@@ -27,9 +27,9 @@ class Switchover(Failover):
     summary = "The cluster moves to its standby region and back, under 20 submissions a second."
     rto_goal_seconds = 3.0
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
-        self.standby = scene.options.to
+    def __init__(self, context: DrillContext) -> None:
+        super().__init__(context)
+        self.standby = context.options.to
         self.primary = ""
         self.old_members: list[dict[str, Any]] = []
 
@@ -46,21 +46,21 @@ class Switchover(Failover):
     def _baseline(self) -> Sequence[Step]:
         return (
             Step("baseline", "check the standby", self.check_standby),
-            Step("baseline", "start two workers on the drill's queue", self.hire),
+            Step("baseline", "start two workers on the drill's queue", self.start_workers),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.look),
+            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
             Step("baseline", "run light load without a fault", self.begin_load),
         )
 
     def _validation(self) -> Sequence[Step]:
         return (
             Step("validation", "compare jobs and counts", self.compare),
-            Step("validation", "let the running jobs end", self.let_end),
+            Step("validation", "let the running jobs end", self.release_running_jobs),
             Step("validation", "run the test jobs", self.run_test_jobs),
         )
 
     @property
-    def patience_seconds(self) -> float:
+    def load_timeout_seconds(self) -> float:
         return BACK_SECONDS
 
     async def check_standby(self) -> str | None:
@@ -107,7 +107,7 @@ class Switchover(Failover):
                     raise
                 await asyncio.sleep(AGAIN_SECONDS)
         found = view["regions"]["primary"]
-        self.scene.judge(criteria.holds("primary after failback", self.primary, found))
+        self.context.judge(criteria.holds("primary after failback", self.primary, found))
         return f"{view['leader_id']} leads"
 
 
@@ -119,8 +119,8 @@ class RegionFailover(Switchover):
     summary = "The primary region is killed under 20 submissions a second; the standby takes over."
     rto_goal_seconds = 30.0
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
+    def __init__(self, context: DrillContext) -> None:
+        super().__init__(context)
         self.has_failed_over = False
 
     def steps(self) -> Sequence[Step]:
@@ -135,20 +135,20 @@ class RegionFailover(Switchover):
         )
 
     async def _run_for_old_members(self, name: str, words: Sequence[str]) -> None:
-        log = self.scene.folder / f"{name}-command.log"
+        log = self.context.folder / f"{name}-command.log"
         commands = [Command([*words, m["id"], m["http"] or ""], log) for m in self.old_members]
         for command in commands:
             await command.done()
 
     async def kill(self) -> str | None:
         self.fault_at = time.monotonic()
-        await self._run_for_old_members("kill", self.scene.options.kill_command)
+        await self._run_for_old_members("kill", self.context.options.kill_command)
         return ", ".join(member["id"] for member in self.old_members)
 
     async def take_over(self) -> str | None:
         found = await self.client.fail_over(self.standby)
         self.has_failed_over = True
-        self.scene.report.notes.append(
+        self.context.report.notes.append(
             f"Writes after {found['replicated_until']} may be lost. Run `quorate cluster lost` on "
             "the old nodes' data folders."
             + " The lease is off; set it again."
@@ -157,7 +157,7 @@ class RegionFailover(Switchover):
         return f"generation {found['failover']['generation']}"
 
     async def check_load(self) -> str | None:
-        report, judge, acks = self.scene.report, self.scene.judge, self.load.acks
+        report, judge, acks = self.context.report, self.context.judge, self.load.acks
         report.rto_seconds = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_of = "longest time without an accepted submission"
         judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
@@ -166,7 +166,7 @@ class RegionFailover(Switchover):
         kept = [ack.at for ack in acks if ack.job_id in known and lost and ack.at < lost[0]]
         report.rpo_jobs = len(lost)
         report.rpo_seconds = lost[-1] - (kept or lost)[-1 if kept else 0] if lost else 0.0
-        goal = self.scene.options.rpo_seconds or RPO_SECONDS
+        goal = self.context.options.rpo_seconds or RPO_SECONDS
         judge(criteria.within("RPO", report.rpo_seconds, goal))
         judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
         ended = await drill_job_helpers.until_status(
@@ -186,9 +186,9 @@ class RegionFailover(Switchover):
             primary = (await self.client.cluster(consistency="leader"))["regions"]["primary"]
             if primary != self.standby:
                 return f"{primary} is still the primary; start the nodes that were killed"
-        if not self.scene.options.start_command:
+        if not self.context.options.start_command:
             return f"{self.standby} stays the primary, without a standby: add {self.primary} again"
-        await self._run_for_old_members("start", self.scene.options.start_command)
+        await self._run_for_old_members("start", self.context.options.start_command)
         for member in self.old_members:
             try:
                 await self.client.members.add(member["id"], learner=True)

@@ -59,7 +59,7 @@ def _user() -> str:
         return "unknown"
 
 
-async def standing(client: Client) -> Sequence[JobView]:
+async def running_markers(client: Client) -> Sequence[JobView]:
     """Returns the marker jobs of running drills."""
     return (await client.jobs.list(status="pending", name=NAME, tag=TAG)).items
 
@@ -94,7 +94,7 @@ async def until_withdrawn(client: Client, job_id: str) -> str:
 async def end_all(client: Client) -> dict[str, list[str]]:
     """Cancels every marker job and cleans up after killed drills. Returns their queues."""
     queues = []
-    for job in await standing(client):
+    for job in await running_markers(client):
         with contextlib.suppress(Conflict):  # it has ended meanwhile
             await client.jobs.cancel(job.job_id)
         queues.append(job.queue)

@@ -9,13 +9,13 @@ from pathlib import Path
 from ...clients.client import Client
 from . import criteria, drill_job_helpers
 from . import job_comparison as compare
-from .base import Script
+from .base import Drill
 from .criteria import Criterion
-from .drill_context import Scene
+from .drill_context import DrillContext
 from .drill_job_helpers import Counts, Jobs
 from .restored_cluster import Region, newest_backup, offline
 from .step import DrillError
-from .worker_pool import Crew
+from .worker_pool import WorkerPool
 
 REGION_RETRY_SECONDS = 60.0
 
@@ -31,21 +31,23 @@ def check_space(folder: Path, size: int) -> None:
         )
 
 
-class Restoring(Script):
+class RestoreDrill(Drill):
     """A drill that restores `nodes` local nodes. Apart from its own jobs, it only reads the live
     cluster."""
 
     nodes = 1
 
-    def __init__(self, scene: Scene) -> None:
-        super().__init__(scene)
-        self.region = Region(scene.folder, self.nodes)
+    def __init__(self, context: DrillContext) -> None:
+        super().__init__(context)
+        self.region = Region(context.folder, self.nodes)
         self.away = Client(self.region.urls, retry_seconds=REGION_RETRY_SECONDS)
         # Without this, a restored cell would forward the drill's requests to the live `home`.
-        self.away.transport.credentials.choose_cell(scene.cell)
-        self.away_crew = Crew(scene.folder, self.region.urls, scene.queue, scene.cell)
-        self.backup: Path = scene.folder / "backup.tar"
-        self.kept = scene.options.kept_log  # a folder of backups and log
+        self.away.transport.credentials.choose_cell(context.cell)
+        self.restored_workers = WorkerPool(
+            context.folder, self.region.urls, context.queue, context.cell
+        )
+        self.backup: Path = context.folder / "backup.tar"
+        self.kept = context.options.kept_log  # a folder of backups and log
         self.asked_at = 0.0  # Monotonic time of the backup request.
         self.lost_at = 0.0  # Monotonic time of the simulated loss.
         self.restored: Jobs = {}  # The sampled jobs in the restored cluster.
@@ -54,27 +56,27 @@ class Restoring(Script):
         self.away_counts: Counts | None = None
 
     async def leave(self) -> None:
-        await self.away_crew.stop()
+        await self.restored_workers.stop()
         await self.away.close()
         await self.region.stop()
 
     @property
     def live_only(self) -> bool:
-        return not self.scene.options.history
+        return not self.context.options.history
 
     @property
-    def looked_at(self) -> Jobs:
+    def expected_jobs(self) -> Jobs:
         """The jobs that the backup must contain. Without history, these are live jobs and dead
         letters."""
-        own = self.scene.test_jobs.ids
-        kinds = [k for k in own if k != "completed" or self.scene.options.history]
+        own = self.context.test_jobs.ids
+        kinds = [k for k in own if k != "completed" or self.context.options.history]
         mine = {i: self.before[i] for kind in kinds for i in own[kind] if i in self.before}
         return {**self.others, **mine}
 
     async def take(self) -> str | None:
         """Takes a backup through the API, as an operator would."""
         self.asked_at = time.monotonic()
-        history = self.scene.options.history
+        history = self.context.options.history
         manifest = await self.client.backups.save(self.backup, history=history)
         took = criteria.seconds_text(time.monotonic() - self.asked_at)
         size = self.backup.stat().st_size
@@ -86,23 +88,23 @@ class Restoring(Script):
         details = await offline("verify", str(self.backup))
         assert self.counts
         judge = criteria.at_least("log index of the file", self.counts.log_index, details["index"])
-        self.scene.judge(judge)
+        self.context.judge(judge)
         names = ("jobs", "dead_letters", "schedules")
         return ", ".join(f"{details[name]} {name.replace('_', ' ')}" for name in names)
 
-    async def look_again(self) -> str | None:
+    async def resample(self) -> str | None:
         """Reads the sampled jobs again. A job that is equal in both live readings must be equal in
         the backup. The restored cluster is read first, so that a change caused by time, such as
         expiry, also shows in the live reading."""
-        self.restored = await drill_job_helpers.fetch(self.away, self.looked_at)
-        self.later = await drill_job_helpers.fetch(self.client, self.looked_at)
+        self.restored = await drill_job_helpers.fetch(self.away, self.expected_jobs)
+        self.later = await drill_job_helpers.fetch(self.client, self.expected_jobs)
         self.later_counts = await drill_job_helpers.counts(self.client)
         return None
 
     async def restore(self) -> str | None:
         if self.kept is not None:
             self.backup = newest_backup(self.kept)
-        check_space(self.scene.folder, self.nodes * self.backup.stat().st_size)
+        check_space(self.context.folder, self.nodes * self.backup.stat().st_size)
         details = await self.region.restore(self.backup, self.kept)
         return (
             f"{self.backup.name}: log index {details['index']}, "
@@ -112,46 +114,46 @@ class Restoring(Script):
 
     async def start(self) -> str | None:
         await self.region.start()
-        if self.scene.cell:  # The live cells do not accept this copy, so it would wait forever.
+        if self.context.cell:  # The live cells do not accept this copy, so it would wait forever.
             await self.away.cells.confirm()
         self.away_counts = await drill_job_helpers.counts(self.away)
         return None
 
     async def begin_work(self) -> str | None:
         """Starts workers and runs a first job, which ends the recovery time."""
-        await self.away_crew.hire(2)
-        handle = await self.away.submit("drill.quick", queue=self.scene.queue)
+        await self.restored_workers.start_workers(2)
+        handle = await self.away.submit("drill.quick", queue=self.context.queue)
         await handle.result(timeout=REGION_RETRY_SECONDS)
-        report = self.scene.report
+        report = self.context.report
         report.rto_seconds = time.monotonic() - self.lost_at
         report.rto_of = "from the loss until a job had run in the restored cluster"
-        self.scene.judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
+        self.context.judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
         return None
 
     async def compare_restored(self) -> str | None:
         """Compares the restored jobs field by field, and checks the cluster's counts."""
-        judge, first = self.scene.judge, self.looked_at
+        judge, first = self.context.judge, self.expected_jobs
         own = {i: job for i, job in first.items() if i in self.before}
         others: compare.Jobs = {i: job for i, job in first.items() if i not in self.before}
-        if not self.scene.options.history:
+        if not self.context.options.history:
             others = compare.without_ended_before_backup(others, self.later, self.restored)
         for name, looked in (("the drill's jobs", own), ("random jobs", others)):
             found = compare.restore_differences(looked, self.later, self.restored)
             judge(criteria.no_differences(f"{name}, restored", len(looked), found))
         assert self.counts and self.later_counts and self.away_counts
-        for judged in count_criteria(self.counts, self.later_counts, self.away_counts):
-            judge(judged)
-        schedule = await self.away.schedules.get(self.scene.queue)
+        for criterion in count_criteria(self.counts, self.later_counts, self.away_counts):
+            judge(criterion)
+        schedule = await self.away.schedules.get(self.context.queue)
         judge(criteria.holds("the drill's schedule, restored", "drill.quick", schedule.name))
         return None
 
     async def test_restored(self) -> str | None:
         """Runs the test jobs in the restored cluster, and lets the restored running jobs finish."""
         text = await self.run_test_jobs(self.away)
-        await self.let_end(self.away)
-        ids = self.scene.test_jobs.ids["running"]
+        await self.release_running_jobs(self.away)
+        ids = self.context.test_jobs.ids["running"]
         stories = await drill_job_helpers.timelines(self.away, ids)
-        self.scene.judge(
+        self.context.judge(
             criteria.ended_once("jobs that were running, after the restore", stories, restored=True)
         )
         return text
@@ -169,8 +171,8 @@ def count_criteria(before: Counts, later: Counts, restored: Counts) -> list[Crit
     A backup includes the totals of submitted and ended jobs. The restored cluster is compared with
     its own totals, so counts from different times are never compared.
     """
-    # `astray` should be 0. If the totals were already off, the restored ones are off by as much.
-    live = restored.unended - before.astray
+    # `unaccounted` should be 0. If the totals were already off, the restored ones are equally off.
+    live = restored.unended - before.unaccounted
     dead = restored.buried
     return [
         criteria.between("live jobs of the cluster, restored", live, live, restored.present),

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from ...extend import ChildProcess
 from . import criteria, drill_job_helpers
 from .attempt_journal import worker_of
-from .base import Script
+from .base import Drill
 from .step import DrillError, Step
 
 POLL_SECONDS = 0.02
 
 
-class WorkerLoss(Script):
+class WorkerLoss(Drill):
     """Checks that the killed worker's jobs lose one attempt, rerun elsewhere and end exactly
     once."""
 
@@ -28,22 +28,22 @@ class WorkerLoss(Script):
 
     def steps(self) -> Sequence[Step]:
         return (
-            Step("baseline", "start two workers on the drill's queue", self.hire),
+            Step("baseline", "start two workers on the drill's queue", self.start_workers),
             Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.look),
+            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
             Step("fault", "kill -9 a worker that runs jobs", self.kill),
             Step("recovery", "wait until its jobs run elsewhere", self.wait),
             Step("validation", "compare jobs and counts", self.compare),
-            Step("validation", "let the running jobs end", self.let_end),
+            Step("validation", "let the running jobs end", self.release_running_jobs),
             Step("validation", "check that every job ended once", self.check_ends),
             Step("validation", "run the test jobs", self.run_test_jobs),
             Step("failback", "start a worker in its place", self.replace),
         )
 
     async def kill(self) -> str | None:
-        crew = self.scene.crew
-        self.victim = max(crew.workers, key=lambda worker: len(crew.running_on(worker)))
-        self.held = frozenset(crew.running_on(self.victim))
+        pool = self.context.pool
+        self.victim = max(pool.workers, key=lambda worker: len(pool.running_on(worker)))
+        self.held = frozenset(pool.running_on(self.victim))
         if not self.held:
             raise DrillError(
                 "the drill cannot test the loss of a worker, because no worker of the drill runs "
@@ -60,15 +60,15 @@ class WorkerLoss(Script):
             await asyncio.sleep(POLL_SECONDS)
             again = self._again()
         found = max(again.values()) - self.killed_at if again.keys() == self.held else None
-        report = self.scene.report
+        report = self.context.report
         report.rto_seconds, report.rto_of = found, "from the kill until all its jobs ran again"
-        self.scene.judge(criteria.within("RTO", found, self.rto_goal))
+        self.context.judge(criteria.within("RTO", found, self.rto_goal))
         return f"{len(again)} of {len(self.held)} jobs run again"
 
     def _again(self) -> dict[str, float]:
         """Returns when each job of the killed worker started on another worker."""
         began: dict[str, float] = {}
-        for run in self.scene.crew.runs():
+        for run in self.context.pool.runs():
             if run.job_id in self.held and run.worker != worker_of(self.victim.pid):
                 began.setdefault(run.job_id, run.begun_s)
         return began
@@ -78,7 +78,7 @@ class WorkerLoss(Script):
         return set(self.held)
 
     async def check_ends(self) -> str | None:
-        batch, judge = self.scene.test_jobs, self.scene.judge
+        batch, judge = self.context.test_jobs, self.context.judge
         ids = [i for kind in ("completed", "failed", "running") for i in batch.ids[kind]]
         judge(criteria.ended_once("ends", await drill_job_helpers.timelines(self.client, ids)))
         now = await drill_job_helpers.fetch(self.client, batch.ids["running"])
@@ -88,12 +88,12 @@ class WorkerLoss(Script):
         if rest:
             judge(criteria.holds("attempts of the other jobs that ran", "1", ", ".join(rest)))
         known = await drill_job_helpers.statuses(self.client, batch.all_ids)
-        self.scene.report.rpo_jobs = len(set(batch.all_ids) - set(known))
+        self.context.report.rpo_jobs = len(set(batch.all_ids) - set(known))
         judge(criteria.nothing_lost("RPO", batch.all_ids, known))
         return None
 
     async def replace(self) -> str | None:
         if not self.held:
             return "no worker was killed"
-        await self.scene.crew.hire(1)
+        await self.context.pool.start_workers(1)
         return None

@@ -26,7 +26,7 @@ def environment(**more: str) -> Mapping[str, str]:
     return {**kept, "PYTHONUNBUFFERED": "1", **more}
 
 
-class Crew:
+class WorkerPool:
     """The worker processes of one queue. Their logs and journal are in `folder`."""
 
     def __init__(self, folder: Path, nodes: Sequence[str], queue: str, cell: str = "") -> None:
@@ -37,7 +37,7 @@ class Crew:
         self._cell = cell
         self.workers: list[ChildProcess] = []
 
-    async def hire(self, count: int) -> None:
+    async def start_workers(self, count: int) -> None:
         """Starts workers and waits until they are serving. Raises DrillError if one fails to
         start."""
         began = [await self._start(len(self.workers) + 1) for _ in range(count)]

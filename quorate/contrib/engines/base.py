@@ -39,8 +39,8 @@ logger = logging.getLogger("quorate.worker")
 
 GRACE_SECONDS = 10.0
 GRACE_SECONDS_MAX = 20.0  # After 30 s, a worker considers a stopped job to be hanging.
-AWAY_SECONDS = 60.0  # How long an unavailable engine or an unreadable log is retried.
-AWAY_PAUSE_SECONDS = 30.0  # How long the job is then deferred.
+UNAVAILABLE_SECONDS = 60.0  # How long an unavailable engine or an unreadable log is retried.
+UNAVAILABLE_DEFER_SECONDS = 30.0  # How long the job is then deferred.
 PAUSE_SECONDS = 1.0  # Between two retries.
 STEADY_SECONDS = 10.0  # A call that lasted this long had reached the engine.
 SERVER_ERROR_TRIES = 3  # For a status 500 that may be either temporary or permanent.
@@ -81,11 +81,11 @@ class Ended(NamedTuple):
     log_error: str = ""
 
 
-class EngineAway(Exception):
+class EngineUnavailable(Exception):
     """The engine is temporarily unavailable. Any method of an `Engine` may raise it."""
 
 
-class LogUnreadable(EngineAway):
+class LogUnreadable(EngineUnavailable):
     """The work has ended, but the engine did not deliver the rest of its log. Raised by `lines`."""
 
 
@@ -142,20 +142,24 @@ async def run(
 
     The program receives `payload`. After SIGTERM it has `grace_seconds` (at most 20) to exit.
     `needs_result` is for programs that always report a result, so that its absence is a failure."""
-    life = await Incarnation.of(context)
-    outcome = life.outcome
+    incarnation = await Incarnation.of(context)
+    outcome = incarnation.outcome
     if outcome is None:
-        if life.begun is not None and life.begun.where != engine.where:
-            outcome = _missed(context, life.begun.where, engine.where)
+        if incarnation.begun is not None and incarnation.begun.where != engine.where:
+            outcome = _missed(context, incarnation.begun.where, engine.where)
         else:
-            begun = await life.begin(engine.where)
+            begun = await incarnation.begin(engine.where)
             transcript = Transcript(
-                context, life.number, begun.mark, life.logged, needs_result=needs_result
+                context,
+                incarnation.number,
+                begun.mark,
+                incarnation.logged,
+                needs_result=needs_result,
             )
             outcome = await _watch(context, engine, begun, transcript, payload, grace_seconds)
-        await life.end(outcome)
-    if life.begun is not None and life.begun.where == engine.where:
-        await _remove_ended(engine, life.begun.name)
+        await incarnation.end(outcome)
+    if incarnation.begun is not None and incarnation.begun.where == engine.where:
+        await _remove_ended(engine, incarnation.begun.name)
     return _given(outcome)
 
 
@@ -184,19 +188,21 @@ async def _watch(
     grace_seconds: float,
 ) -> Outcome:
     environment = await _environment(context, begun.mark, payload, transcript.own)
-    starting = asyncio.ensure_future(patiently(partial(engine.start, begun.name, environment)))
+    starting = asyncio.ensure_future(
+        retry_while_unavailable(partial(engine.start, begun.name, environment))
+    )
     try:
         await asyncio.wait((starting,))  # `shield` logs errors that come after a cancellation
         if starting.result():
-            transcript.begin_anew()
-        ended = await patiently(_Follower(engine, begun.name, transcript).follow)
+            transcript.reset()
+        ended = await retry_while_unavailable(_Follower(engine, begun.name, transcript).follow)
         return transcript.outcome(
             ended.exit_code, ended.reason, retry=ended.retry, log_error=ended.log_error
         )
     except asyncio.CancelledError:
         if context.stop_reason in ("cancelled", "timeout"):  # Otherwise another attempt adopts it.
             grace_seconds = min(grace_seconds, GRACE_SECONDS_MAX)
-            await _to_its_end(_end(engine, begun.name, starting, grace_seconds))
+            await _run_shielded(_end(engine, begun.name, starting, grace_seconds))
         raise
     finally:
         starting.cancel()
@@ -204,7 +210,7 @@ async def _watch(
 
 
 class _Follower:
-    """Copies the log into the transcript. `follow` is called again after each EngineAway."""
+    """Copies the log into the transcript. `follow` is called again after each EngineUnavailable."""
 
     def __init__(self, engine: Engine, name: str, transcript: Transcript) -> None:
         self._engine = engine
@@ -233,7 +239,7 @@ class _Follower:
     def _has_waited_enough(self, error: LogUnreadable) -> bool:
         now = asyncio.get_running_loop().time()
         if self._give_up_at is None:
-            self._give_up_at = now + AWAY_SECONDS
+            self._give_up_at = now + UNAVAILABLE_SECONDS
             logger.warning(
                 "Cannot read the log of %s from its external engine, retrying: %s",
                 self._name,
@@ -242,7 +248,7 @@ class _Follower:
         return now > self._give_up_at
 
 
-async def patiently(call: Callable[[], Awaitable[T]]) -> T:
+async def retry_while_unavailable(call: Callable[[], Awaitable[T]]) -> T:
     """Retries `call` while the engine is unavailable, and defers the job if that lasts.
 
     Deferring uses no retry. The work continues, and another worker may reach the engine."""
@@ -252,7 +258,7 @@ async def patiently(call: Callable[[], Awaitable[T]]) -> T:
         began = loop.time()
         try:
             return await call()
-        except EngineAway as error:
+        except EngineUnavailable as error:
             now = loop.time()
             if not away_since or now - began > STEADY_SECONDS:
                 away_since = now
@@ -261,12 +267,12 @@ async def patiently(call: Callable[[], Awaitable[T]]) -> T:
                     "retrying: %s",
                     error,
                 )
-            if now - away_since > AWAY_SECONDS:
-                raise RetryLater(AWAY_PAUSE_SECONDS, str(error)) from None
+            if now - away_since > UNAVAILABLE_SECONDS:
+                raise RetryLater(UNAVAILABLE_DEFER_SECONDS, str(error)) from None
         await asyncio.sleep(PAUSE_SECONDS)
 
 
-async def _to_its_end(work: Coroutine[Any, Any, None]) -> None:
+async def _run_shielded(work: Coroutine[Any, Any, None]) -> None:
     """Completes `work`, even if the job is cancelled again meanwhile."""
     task = asyncio.get_running_loop().create_task(work)
     while not task.done():
@@ -279,7 +285,7 @@ async def _end(
 ) -> None:
     """Stops and removes the work. A pending start has to finish first, or it would outlive this."""
     await asyncio.wait((starting,), timeout=GRACE_SECONDS_MAX)
-    with suppress(EngineAway):
+    with suppress(EngineUnavailable):
         await engine.stop(name, grace_seconds)
     await _remove(engine, name)
 
@@ -288,7 +294,7 @@ async def _remove(engine: Engine, name: str) -> None:
     """If this fails, the periodic search for leftovers removes the work."""
     try:
         await engine.remove(name)
-    except EngineAway as error:
+    except EngineUnavailable as error:
         logger.info(
             "Could not remove %s from its external engine; a worker will remove it later: %s",
             name,

@@ -1,10 +1,11 @@
 """Records in the cluster when a job's work starts and ends on an external engine, so that another
 worker can take over after a crash.
 
-A *life* is one run. It starts when its name is committed, before the engine hears that name, and
-finishes when its outcome is saved. If a worker dies, the next worker continues the same life
-without using a retry. Once the cluster knows the outcome, a retry starts the next life. The start
-and the outcome are saved as steps of a durable function, so users see them among the job's steps.
+An *incarnation* is one run of the work. It starts when its name is committed, before the engine
+receives that name, and finishes when its outcome is saved. If a worker dies, the next worker
+continues the same incarnation without using a retry. Once the cluster knows the outcome, a retry
+starts the next incarnation. The start and the outcome are saved as steps of a durable function, so
+users see them among the job's steps.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Name(NamedTuple):
     text: str
     job_number: int
     mark: str
-    number: int  # of the life
+    number: int  # of the incarnation
 
     @classmethod
     def make(cls, job_number: int, mark: str, number: int) -> Name:
@@ -79,7 +80,7 @@ class Name(NamedTuple):
 
 
 class Incarnation:
-    """A job's current life, or the life that is about to start."""
+    """The current run of a job's work on an engine, or the run that is about to start."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -93,18 +94,22 @@ class Incarnation:
 
     @classmethod
     async def of(cls, context: Context) -> Incarnation:
-        life = cls(context)
-        saved = await life._read()
-        while (found := saved.get(_key(life.number))) is not None:
-            life.begun = msgspec.json.decode(found.result, type=StartRecord)
-            ended = saved.get(_key(life.number, "end"))
+        incarnation = cls(context)
+        saved = await incarnation._read()
+        while (found := saved.get(_key(incarnation.number))) is not None:
+            incarnation.begun = msgspec.json.decode(found.result, type=StartRecord)
+            ended = saved.get(_key(incarnation.number, "end"))
             if ended is None:
                 break
-            life.outcome = msgspec.json.decode(ended.result, type=Outcome)
-            if life._is_untold(life.outcome):
+            incarnation.outcome = msgspec.json.decode(ended.result, type=Outcome)
+            if incarnation._is_unreported(incarnation.outcome):
                 break
-            life.number, life.begun, life.outcome = life.number + 1, None, None
-        return life
+            incarnation.number, incarnation.begun, incarnation.outcome = (
+                incarnation.number + 1,
+                None,
+                None,
+            )
+        return incarnation
 
     async def _read(self) -> dict[bytes, StepView]:
         answer = await self._records.read()
@@ -112,7 +117,7 @@ class Incarnation:
         self._created_at, self.logged = answer.created_at, answer.logged
         return {msgspec.json.encode(item.name): item for item in answer.items}
 
-    def _is_untold(self, outcome: Outcome) -> bool:
+    def _is_unreported(self, outcome: Outcome) -> bool:
         told = outcome.failures, outcome.restarts
         return not outcome.postpones and told == (self._context.failures, self._restarts)
 

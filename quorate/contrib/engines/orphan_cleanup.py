@@ -21,7 +21,7 @@ from ...extend import Transport
 from ...wire.bulk_operations import IDS_MAX, BulkAnswer
 from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
-from .base import EngineAway
+from .base import EngineUnavailable
 from .executors.base import Delegated
 from .external_run_tracking import Name, StartRecord, job_mark
 
@@ -48,7 +48,7 @@ async def end_leftovers(executors: Iterable[Executor], connect: Callable[..., Tr
             for cleaner in cleaners:
                 try:
                     await cleaner.sweep(at_all=look % ALL_EVERY == 0)
-                except (EngineAway, QuorateError) as error:
+                except (EngineUnavailable, QuorateError) as error:
                     logger.info(
                         "the worker could not remove leftover containers or jobs from an external "
                         "engine, and will try again later: %s",

@@ -114,7 +114,7 @@ class Transcript:
         self._again_chars = 0
         self._uncounted = 0
         self._parser = MessageParser(mark)
-        self._said: dict[str, Any] = {}  # The result or the failure.
+        self._reported: dict[str, Any] = {}  # The result or the failure.
         self._out, self._err = Tail(), Tail()
         self._lines: list[str] = []  # Not yet sent to the cluster.
         self._timer: asyncio.TimerHandle | None = None
@@ -132,7 +132,7 @@ class Transcript:
         """Whether the program's closing line and the result that it refers to have arrived."""
         return self._closing_sum in self._parser.result_sums
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Starts from the beginning of the log, because the work has just been created."""
         self._at = Place(self._at.run, own=self._at.own, by=self._at.by)
         self.place, self._hidden, self._expected = "", 0, ""
@@ -140,7 +140,7 @@ class Transcript:
 
     def _restart(self) -> None:
         """Forgets the output of a program that the engine has interrupted and started again."""
-        self._parser, self._said = MessageParser(self._mark), {}
+        self._parser, self._reported = MessageParser(self._mark), {}
         self._out, self._err = Tail(), Tail()
         self._closing_sum = None
         self._at.has_result = False
@@ -172,7 +172,7 @@ class Transcript:
     def _handle(self, said: Mapping[str, Any], *, is_hidden: bool) -> None:
         for what, value in said.items():
             if what in ("result", "failure"):
-                self._said[what] = value
+                self._reported[what] = value
                 self._at.has_result |= what == "result"
             elif what == "closed":
                 self._closing_sum = value
@@ -193,7 +193,7 @@ class Transcript:
             return
         self._again.append(_Kept(place, size))
         self._again_chars += size
-        if self._said or self._at.has_result or self._parser.is_unfinished:
+        if self._reported or self._at.has_result or self._parser.is_unfinished:
             return
         while self._again_chars > AGAIN_CHARS:
             passed, size = self._again.popleft()
@@ -208,9 +208,9 @@ class Transcript:
         if self._timer is None:
             loop = asyncio.get_running_loop()
             at = max(self._next_at, loop.time() + FIRST_SECONDS)
-            self._timer = loop.call_at(at, self._hand_on)
+            self._timer = loop.call_at(at, self._flush)
 
-    def _hand_on(self) -> None:
+    def _flush(self) -> None:
         self._timer = None
         now = asyncio.get_running_loop().time()  # All jobs of a worker report at the same time.
         self._next_at = (now // INTERVAL_SECONDS + 1) * INTERVAL_SECONDS
@@ -231,7 +231,7 @@ class Transcript:
         """Sends the remaining lines."""
         if self._timer is not None:
             self._timer.cancel()
-            self._hand_on()
+            self._flush()
 
     # -- the end ---------------------------------------------------------------------------------
 
@@ -240,12 +240,12 @@ class Transcript:
         if not exit_code and not reason:
             if why := self._why_result_is_unknown(log_error):
                 return Outcome(error=f"The program exited with code 0, but {why}")
-            if "result" in self._said:
-                return Outcome(output=self._said["result"])
+            if "result" in self._reported:
+                return Outcome(output=self._reported["result"])
             output = {"exit_code": 0, "stdout": self._out.text(), "stderr": self._err.text()}
             return Outcome(output=output)
-        if "failure" in self._said and not reason:
-            kind, message, again, postpones = self._said["failure"]
+        if "failure" in self._reported and not reason:
+            kind, message, again, postpones = self._reported["failure"]
             text = message or kind or "The program reported a failure."
             return Outcome(error=text, error_type=kind, retry=again, postpones=postpones)
         text = reason or f"The program ended with exit code {exit_code}"
@@ -260,7 +260,7 @@ class Transcript:
             return ""
         if log_error:
             return f"its log cannot be read, so its result is unknown: {log_error}"
-        is_missing = "result" not in self._said and (self._at.has_result or self._needs_result)
+        is_missing = "result" not in self._reported and (self._at.has_result or self._needs_result)
         if is_missing or self._closing_sum is not None or self._parser.has_broken_result:
             return (
                 "its result is missing from its log or is damaged. The engine may have rotated "

@@ -14,7 +14,7 @@ import msgspec
 
 from ...wire.parsing.retry_after import retry_after_seconds
 from . import base
-from .base import EngineAway
+from .base import EngineUnavailable
 
 ANSWER_SECONDS = 30.0
 CONNECT_SECONDS = 10.0
@@ -59,12 +59,12 @@ class HttpApi:
     async def call(
         self, method: str, path: str, body: Any = None, *, query: Query | None = None
     ) -> Reply:
-        """Raises EngineAway if the request fails or the response is a temporary error."""
+        """Raises EngineUnavailable if the request fails or the response is a temporary error."""
         async with self.open(method, path, body, query=query, seconds=ANSWER_SECONDS) as answer:
             reply = await reply_of(answer)
         if reply.status in self.passing:
             await wait_as_asked(answer)
-            raise EngineAway(f"{self.engine} answered {reply.status}: {reply.message}")
+            raise EngineUnavailable(f"{self.engine} answered {reply.status}: {reply.message}")
         return reply
 
     @asynccontextmanager
@@ -79,7 +79,7 @@ class HttpApi:
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Opens a streaming response."""
         timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
-        with self.heard():
+        with self.translating_errors():
             headers = {"Content-Type": "application/json", **await self.headers()}
             async with self.session().request(
                 method,
@@ -102,13 +102,15 @@ class HttpApi:
         """Called when the server has rejected the credentials."""
 
     @contextmanager
-    def heard(self) -> Iterator[None]:
-        """Turns connection errors into EngineAway."""
+    def translating_errors(self) -> Iterator[None]:
+        """Turns connection errors into EngineUnavailable."""
         try:
             yield
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             message = str(error) or type(error).__name__
-            raise EngineAway(f"Cannot reach {self.engine} at {self.url}: {message}") from error
+            raise EngineUnavailable(
+                f"Cannot reach {self.engine} at {self.url}: {message}"
+            ) from error
 
     async def headers(self) -> Mapping[str, str]:
         token = await asyncio.to_thread(self._token)  # It may run a credential plug-in.

@@ -17,10 +17,10 @@ from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
     WEEK_SECONDS,
-    CannotCarry,
     Entry,
     Planned,
     Refused,
+    UnsupportedEntry,
     in_zone,
     interval,
 )
@@ -38,7 +38,7 @@ from .read_scheduler_object_fields import (
 from .yaml_documents import json_documents, line_of
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
-TOLD = "runs the task that is named after the function: decorate the function with @app.task()"
+TASK_HINT = "runs the task that is named after the function: decorate the function with @app.task()"
 TIMES = ("second", "minute", "hour", "day", "month", "day_of_week", "year")
 PLACES = {"second": SECOND, "minute": MINUTE, "hour": HOUR, "day": DAY, "month": MONTH}
 _UNNAMED = re.compile(r"[0-9a-f]{32}")  # a random id that APScheduler has generated
@@ -90,19 +90,19 @@ def _entry(state: Mapping[str, Any], namesakes: set[str]) -> Entry:
     try:
         text += f" {_shown(state['trigger'])}"
         if len(namesakes) > 1:
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the functions {' and '.join(sorted(namesakes))} would both be the task "
                 f"{_task(state)}: give each @app.task(name=...), and import from the program "
                 "(module:scheduler)"
             )
         body = _body(state, state.get("live"))
         return Planned(line=line, text=text, name=name, body=body, told=_notes(state, body))
-    except (CannotCarry, KeyError, TypeError, ValueError) as error:
+    except (UnsupportedEntry, KeyError, TypeError, ValueError) as error:
         return Refused(line=line, text=text, name=name or str(state["func"]), why=str(error))
 
 
 def _notes(state: Mapping[str, Any], body: Mapping[str, Any]) -> list[str]:
-    notes = [TOLD]
+    notes = [TASK_HINT]
     if "every_seconds" in body and "anchor" not in body:
         notes.append(UNANCHORED)
     if (instances := state.get("max_instances") or 1) > 1:
@@ -160,7 +160,7 @@ def _payload(
         named, count = signature.bind(*args, **named).arguments, len(signature.parameters)
         args = [next(iter(named.values()))] if count == 1 else []
     if args and (named or len(args) > 1) and function is None:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the APScheduler job has {len(args)} positional arguments, whose names the import "
             "cannot know without the function: run `quorate schedules import module:scheduler`, "
             "or pass them as kwargs"
@@ -192,7 +192,7 @@ def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
     elif name == "OrTrigger":
         found = _any_of(state["triggers"], is_new)
     else:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the APScheduler trigger {name} has no equivalent: use a CronTrigger, or an "
             "OrTrigger of several"
         )
@@ -212,7 +212,7 @@ def _bounded(found: dict[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
 def _moment(value: Any) -> Any:
     found = moment(value)
     if found is None:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the APScheduler trigger has the date {value!r}, which is not a datetime"
         )
     return found
@@ -228,7 +228,7 @@ def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
             part.pop("start_at", None)  # An interval has no runs before its anchor anyway.
         shared |= {name: part.pop(name) for name in ("timezone", "dst") if name in part}
         if len(zones) > 1 or part.keys() & {"start_at", "end_at", "jitter_seconds", "any_of"}:
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 "the triggers in this APScheduler OrTrigger are nested, or have their own time "
                 "zones, start, end or jitter, so it cannot be imported: make a separate job for "
                 "each trigger"
@@ -240,7 +240,7 @@ def _line(written: Sequence[Any]) -> str:
     """The cron expression. In APScheduler all fields must match, hence the plus sign."""
     given = {each["name"]: each["expressions"] for each in map(fields, written)}
     if _texts(given["week"]) != ["*"]:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             "the APScheduler trigger selects weeks of the year, which have no equivalent: use "
             "days or months instead"
         )
@@ -252,7 +252,7 @@ def _line(written: Sequence[Any]) -> str:
         "day_of_week": _weekdays(given["day_of_week"]),
     }
     if places and line["day_of_week"] != "*":
-        raise CannotCarry(
+        raise UnsupportedEntry(
             "both `day` and `day_of_week` of the APScheduler trigger name weekdays: use only one "
             "of them"
         )

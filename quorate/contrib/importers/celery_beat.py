@@ -21,10 +21,10 @@ from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
     WEEK_SECONDS,
-    CannotCarry,
     Entry,
     Planned,
     Refused,
+    UnsupportedEntry,
     about,
     in_zone,
     interval,
@@ -122,7 +122,7 @@ def _call_of(row: Mapping[str, Any]) -> dict[str, Any]:
         try:
             decoded[name] = json.loads(row.get(name) or "null") or None
         except ValueError as error:
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the field `{name}` of the django-celery-beat task is not valid JSON: {error}"
             ) from None
     options = {name: row.get(name) or None for name in ("queue", "exchange", "routing_key")}
@@ -149,7 +149,7 @@ def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
         if key is not None:
             found = tables.get(f"{name}schedule", tables.get(name, {})).get(key)
             if found is None:
-                raise CannotCarry(
+                raise UnsupportedEntry(
                     f"the {name} schedule {key} is missing from the export, but a periodic task "
                     "refers to it: export all tables of django_celery_beat"
                 )
@@ -193,14 +193,14 @@ def _entry(
             assumptions.append("dates in the arguments reach the task as ISO 8601 strings")
         _add_options(body, more.get("options") or {}, assumptions)
         return Planned(text=text, name=name, body=body, told=assumptions)
-    except (CannotCarry, KeyError, TypeError, ValueError) as error:
+    except (UnsupportedEntry, KeyError, TypeError, ValueError) as error:
         return Refused(text=text, name=name, why=str(error))
 
 
 def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[str]) -> None:
     for name in ("countdown", "eta"):
         if options.get(name):
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the Celery option {name} delays each run, and cannot be imported: put the delay "
                 "into the schedule"
             )
@@ -244,7 +244,7 @@ def _timing(
         return (
             _relative(span, timezone) if is_relative else interval(span.total_seconds(), fired_at)
         )
-    raise CannotCarry(
+    raise UnsupportedEntry(
         f"Celery's {kind(schedule)} schedule has no equivalent and cannot be imported: use a "
         "crontab or an interval, or submit the job from another task"
     )
@@ -260,7 +260,7 @@ def _relative(span: timedelta, timezone: str) -> dict[str, Any]:
     if span == units[1]:
         return {"schedule": "0 * * * *", "timezone": timezone}
     if unit >= units[1] and timezone != "UTC":
-        raise CannotCarry(
+        raise UnsupportedEntry(
             "a `relative` interval of several hours or days is rounded to local time, and can be "
             f"imported only in UTC, not in {timezone}: use a crontab"
         )
@@ -277,7 +277,7 @@ def _timing_of_model(
         return interval(row["every"] * SECONDS[row["period"]], fired_at)
     if row["kind"] == "clocked":
         return {"at": [to_rfc3339(_instant(row["clocked_time"]))]}
-    raise CannotCarry(
+    raise UnsupportedEntry(
         "the entry has a solar schedule, which is not supported, or no schedule: give it a "
         "crontab or an interval"
     )
@@ -307,7 +307,7 @@ def _field(place: int, value: Any) -> Field:
     elif isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("set", "frozenset"):
         (value,) = value.args
     if not isinstance(value, list | tuple | set | frozenset | range):
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"a field of the Celery crontab has the type {kind(value)}: write it as a string or a "
             "list"
         )

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from ...wire.parsing.cron.errors import TimingError
 from ...wire.parsing.cron.fields import DAY, FIELDS, LIMITS, MONTH, WEEKDAY, values
-from .import_plan import CannotCarry
+from .import_plan import UnsupportedEntry
 
 _NAMES = {
     MONTH: (
@@ -33,7 +33,7 @@ class Field(NamedTuple):
     selected: Collection[int]
 
 
-class BackwardRange(CannotCarry):
+class BackwardRange(UnsupportedEntry):
     """A range such as `22-2`, in a dialect whose ranges do not wrap around."""
 
 
@@ -43,7 +43,7 @@ def field_name(place: int) -> str:
 
 def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = False) -> set[int]:
     """The values that a list of `*`, `a`, `a-b` and `/step` terms selects. `wraps`: a range may run
-    past the end of the field. `has_day_7`: Sunday is also 7. Raises CannotCarry."""
+    past the end of the field. `has_day_7`: Sunday is also 7. Raises UnsupportedEntry."""
     low, high = LIMITS[place]
     if place == WEEKDAY and has_day_7:
         high = 7
@@ -51,7 +51,7 @@ def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = Fals
     for term in text.split(","):
         match = _TERM.fullmatch(term)
         if match is None or (match[3] and not int(match[3])):
-            raise CannotCarry(f"{text!r} is not a valid {field_name(place)}")
+            raise UnsupportedEntry(f"{text!r} is not a valid {field_name(place)}")
         first = _number(place, match[1], high) if match[1] else low
         is_open = not match[1] or match[3]
         last = _number(place, match[2], high) if match[2] else high if is_open else first
@@ -73,7 +73,7 @@ def _number(place: int, word: str, high: int) -> int:
             return number
     if word.isdecimal() and low <= int(word) <= high:
         return int(word)
-    raise CannotCarry(f"{word!r} is not a valid {field_name(place)}: use {low} to {high}")
+    raise UnsupportedEntry(f"{word!r} is not a valid {field_name(place)}: use {low} to {high}")
 
 
 def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
@@ -95,7 +95,7 @@ def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
 def spelled(place: int, field: Field) -> str:
     """The source's spelling if it means the same in Quorate, and otherwise a list of the values."""
     if not field.selected:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the cron field for the {field_name(place)} selects no value, so the schedule never "
             "fires"
         )

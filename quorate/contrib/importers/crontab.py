@@ -13,7 +13,7 @@ from typing import Any
 
 from ...wire.parsing.cron.fields import LIMITS, MINUTE, WEEKDAY
 from .cron_dialect_translation import BackwardRange, Field, expand, spelled
-from .import_plan import WEEK_SECONDS, CannotCarry, Entry, Planned, Refused, about
+from .import_plan import WEEK_SECONDS, Entry, Planned, Refused, UnsupportedEntry, about
 
 # A name, which may be quoted, then an equals sign with optional blanks around it.
 _VARIABLE = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=#"'][^\s=]*))[ \t]*=[ \t]*(.*)""")
@@ -116,7 +116,7 @@ class _Reader:
             elif line:
                 try:
                     yield self._planned(number, line)
-                except CannotCarry as error:
+                except UnsupportedEntry as error:
                     yield Refused(line=number, text=line, why=str(error))
             self._comment = []
 
@@ -130,7 +130,7 @@ class _Reader:
         when, rest = _split(line)
         assumptions: list[str] = []
         if rest and _TIME_FIELD.fullmatch(extra := rest.split()[0]):
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"{extra!r} looks like a sixth time field, but cron has five and would run it as "
                 "the command: remove the extra fields, or use `quorate schedules apply --cron`"
             )
@@ -147,7 +147,7 @@ class _Reader:
             rest = rest[flags.end() :]
             assumptions += _flagged(body, flags[0])
         if not rest:
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 "the crontab line has no command after the time fields: add one or delete the line"
             )
         if _FLOCK.match(rest):
@@ -194,7 +194,9 @@ class _Reader:
         assumptions = []
         if delay := self._variables.get("RANDOM_DELAY"):
             if not delay.isdecimal() or int(delay) > 1_440:
-                raise CannotCarry(f"RANDOM_DELAY={delay} must be a number of minutes up to 1440")
+                raise UnsupportedEntry(
+                    f"RANDOM_DELAY={delay} must be a number of minutes up to 1440"
+                )
             body["jitter_seconds"] = int(delay) * 60.0
         if receivers := self._variables.get("MAILTO"):
             assumptions.append(
@@ -224,7 +226,7 @@ class _Reader:
 def _is_off(comment: str) -> bool:
     try:
         when, rest = _split(comment)
-    except CannotCarry:
+    except UnsupportedEntry:
         return False
     return bool(rest) and (when[0] == "@" or all(re.match(r"[\d*]", each) for each in when.split()))
 
@@ -236,20 +238,22 @@ def _split(line: str) -> tuple[str, str]:
         return word.lower(), line[len(word) :].strip()
     fields = line.removeprefix("-").split(None, 5)  # a hyphen keeps SUSE's cron from logging
     if len(fields) < 5:
-        raise CannotCarry("a crontab line needs five fields for its time, followed by a command")
+        raise UnsupportedEntry(
+            "a crontab line needs five fields for its time, followed by a command"
+        )
     return " ".join(fields[:5]), fields[5] if len(fields) > 5 else ""
 
 
 def _timing(when: str) -> dict[str, Any]:
     if when == "@reboot":
-        raise CannotCarry(
+        raise UnsupportedEntry(
             "@reboot refers to one machine, so a cluster has no equivalent: start the command with "
             "systemd (`systemctl enable`), and remove the line or pass --skip-invalid"
         )
     if when[0] == "@" and when[1:].isdecimal() and int(when[1:]):
         return {"every_seconds": float(when[1:])}
     if when[0] == "@" and when not in _KEPT and when not in _WORDS:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the cron schedule {when} is unknown: write five fields, or one of {' '.join(_KEPT)}"
         )
     if when[0] == "@":
@@ -269,7 +273,7 @@ def _field(place: int, text: str) -> str:
         selected = expand(place, plain if place == WEEKDAY else text, has_day_7=True)
     except BackwardRange:
         raise
-    except CannotCarry:
+    except UnsupportedEntry:
         return text  # It may be an extension such as `L` or `5#2`. The cluster validates it.
     found = spelled(place, Field(text, selected))
     # A leading star changes how days combine and how clock changes are handled, so it is preserved.
@@ -291,7 +295,7 @@ def _queue_timeout(when: str) -> float:
 def _user(rest: str) -> tuple[str, str]:
     user, _, command = rest.replace("\t", " ").partition(" ")
     if not _USER.fullmatch(user):
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"{user!r} is not a user name, but a system crontab has one before each command: pass "
             "--user-column no if this file has no user column"
         )

@@ -15,10 +15,10 @@ from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
     WEEK_SECONDS,
-    CannotCarry,
     Entry,
     Planned,
     Refused,
+    UnsupportedEntry,
     about,
 )
 from .yaml_documents import Document, line_of
@@ -56,11 +56,11 @@ def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
         name, parent = str(job["name"]), str(job.get("parent_job") or "")
         try:
             if parent and parent not in parents:
-                raise CannotCarry(
+                raise UnsupportedEntry(
                     f"the Dkron job's parent {parent} is not in this file: export both together"
                 )
             if _is_in_cycle(name, parents):
-                raise CannotCarry(
+                raise UnsupportedEntry(
                     "the Dkron job is its own ancestor, so it never runs: correct `parent_job`"
                 )
             if not parent:
@@ -119,7 +119,7 @@ def _planned(
 def _flag(job: Mapping[str, Any], name: str) -> bool:
     value = job.get(name) or False
     if isinstance(value, str):
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the Dkron field {name} is {value!r}: write true or false without quotes"
         )
     return bool(value)
@@ -128,7 +128,9 @@ def _flag(job: Mapping[str, Any], name: str) -> bool:
 def _overlap(job: Mapping[str, Any]) -> str:
     policy = str(job.get("concurrency") or "allow")
     if policy.lower() not in OVERLAPS:
-        raise CannotCarry(f"the Dkron field concurrency {policy!r} is invalid: use allow or forbid")
+        raise UnsupportedEntry(
+            f"the Dkron field concurrency {policy!r} is invalid: use allow or forbid"
+        )
     return OVERLAPS[policy.lower()]
 
 
@@ -146,19 +148,23 @@ def _following(
         return None
     names = [each["name"] for each in found]
     if len(found) > 1:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the Dkron job {name} has several children ({', '.join(names)}), but only one job "
             "can follow a job: make a workflow of them"
         )
     if names[0] in above:
-        raise CannotCarry(f"the Dkron job {names[0]} is its own ancestor: correct `parent_job`")
+        raise UnsupportedEntry(
+            f"the Dkron job {names[0]} is its own ancestor: correct `parent_job`"
+        )
     told.append(f"{names[0]} runs after each success of {name}, and has no schedule of its own")
     try:
         body = _work(found[0], told)
         if _overlap(found[0]) == "skip":
             told.append(f"runs of {names[0]} may overlap: `forbid` applies only to a schedule")
-    except CannotCarry as error:
-        raise CannotCarry(f"the Dkron child job {names[0]} cannot be imported: {error}") from None
+    except UnsupportedEntry as error:
+        raise UnsupportedEntry(
+            f"the Dkron child job {names[0]} cannot be imported: {error}"
+        ) from None
     following = _following(names[0], children, told, {*above, names[0]})
     return {**body, "on_success": following} if following else body
 
@@ -168,12 +174,14 @@ def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
     config = {str(name): value for name, value in (job.get("executor_config") or {}).items()}
     readers = {"shell": _shell, "http": _http}
     if job["executor"] not in readers:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the Dkron executor {job['executor']!r} has no equivalent: write a task for it"
         )
     retries = str(job.get("retries") or 0).strip().removesuffix(".0")
     if not retries.isdecimal():
-        raise CannotCarry(f"the Dkron field retries is {job['retries']!r}: write a whole number")
+        raise UnsupportedEntry(
+            f"the Dkron field retries is {job['retries']!r}: write a whole number"
+        )
     name, payload, seconds = readers[job["executor"]](config)
     if name == "command" and "ENV_JOB_NAME" in config["command"]:  # Dkron sets this variable.
         payload["env"] = {**payload.get("env", {}), "ENV_JOB_NAME": str(job["name"])}
@@ -205,7 +213,7 @@ def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
 def _timing(job: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
     text = str(job.get("schedule") or "").strip()
     if not text or text == "@manually":
-        raise CannotCarry(
+        raise UnsupportedEntry(
             "the Dkron job only runs manually, so there is no schedule to import: run it with "
             "`quorate submit`"
         )
@@ -250,7 +258,7 @@ def _shell(config: Mapping[str, Any]) -> tuple[str, dict[str, Any], float]:
         try:
             payload["stdin"] = b64decode(config["payload"]).decode()
         except ValueError:
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 "the Dkron job's `payload` is not base64 of UTF-8 text, so it cannot become the "
                 "command's stdin: let the command read it from a file"
             ) from None
@@ -259,14 +267,14 @@ def _shell(config: Mapping[str, Any]) -> tuple[str, dict[str, Any], float]:
 
 def _http(config: Mapping[str, Any]) -> tuple[str, dict[str, Any], float]:
     if config.get("expectBody"):
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"expectBody={config['expectBody']} checks the response body, which the task http "
             "cannot do: let the server report failure with a status code, or write a task"
         )
     if kept := [
         name for name in config if name.startswith("tls") and config[name] not in ("", "false")
     ]:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"Dkron's setting {kept[0]} is not an option of the task http: write a task for it"
         )
     payload: dict[str, Any] = {"url": config["url"], "method": config.get("method") or "GET"}

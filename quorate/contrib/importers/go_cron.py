@@ -9,7 +9,7 @@ from typing import Any
 from ...wire.parsing.cron.fields import DAY, LIMITS, NAMES, WEEKDAY
 from ...wire.parsing.durations import parse_duration
 from .cron_dialect_translation import Field, cron_line, expand
-from .import_plan import CannotCarry, in_zone, interval
+from .import_plan import UnsupportedEntry, in_zone, interval
 
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+")
 _HAS_STAR = re.compile(r"(?:^|,)\*(?:/0*1)?(?:,|$)")
@@ -18,7 +18,7 @@ BOUNDS = LIMITS  # of each field, starting with the second
 
 def timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dict[str, Any]:
     """Reads five fields, six with the second first, a descriptor, or `@every 1h30m`. `fired_at` is
-    any past or future fire time, from which an interval counts. Raises CannotCarry."""
+    any past or future fire time, from which an interval counts. Raises UnsupportedEntry."""
     text = text.strip()
     if zone := _ZONE.match(text):
         text, timezone = text[zone.end() :], zone[1]
@@ -27,7 +27,7 @@ def timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dic
         try:
             seconds = max(1.0, parse_duration(rest.strip()) // 1)  # The library drops fractions.
         except ValueError as error:
-            raise CannotCarry(f"the interval after @every is invalid: {error}") from None
+            raise UnsupportedEntry(f"the interval after @every is invalid: {error}") from None
         return {**interval(seconds, fired_at), "timezone": timezone}
     line = "* * * * *" if text == "@minutely" else text if text in NAMES else _line(text)
     # The library skips a local time that does not exist, and fires twice for one that repeats.
@@ -45,7 +45,9 @@ def _line(text: str) -> str:
     position. A star with a step above 1 does not count, unlike in Quorate."""
     texts = [",".join(filter(None, each.split(","))) for each in text.replace("?", "*").split()]
     if len(texts) not in (5, 6):
-        raise CannotCarry(f"{text!r} is neither a cron expression nor a descriptor such as @daily")
+        raise UnsupportedEntry(
+            f"{text!r} is neither a cron expression nor a descriptor such as @daily"
+        )
     by_place = dict(enumerate(texts, 6 - len(texts)))
     both_days = any(_HAS_STAR.search(by_place[place]) for place in (DAY, WEEKDAY))
     fields = (Field(each, expand(place, each)) for place, each in by_place.items())

@@ -49,7 +49,7 @@ class Refused(msgspec.Struct, frozen=True, kw_only=True):
 Entry = Planned | Refused
 
 
-class CannotCarry(ValueError):
+class UnsupportedEntry(ValueError):
     """Raised inside a reader to refuse one entry. The message becomes `Refused.why`."""
 
 

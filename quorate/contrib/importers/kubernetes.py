@@ -16,10 +16,10 @@ from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
     WEEK_SECONDS,
-    CannotCarry,
     Entry,
     Planned,
     Refused,
+    UnsupportedEntry,
 )
 from .kubernetes_environment import Values, expanded, text_of
 from .kubernetes_job_payload import payload_of
@@ -58,7 +58,7 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
             else:
                 body |= _as_pod(value, body["timeout_seconds"], is_mixed, assumptions)
             entries.append(Planned(line=line, text=text, name=name, body=body, told=assumptions))
-        except CannotCarry as error:
+        except UnsupportedEntry as error:
             entries.append(Refused(line=line, text=text, name=name, why=str(error)))
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             why = (
@@ -120,18 +120,20 @@ def _shown(value: Mapping[str, Any]) -> str:
 def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
     """The timing and policies of the schedule, without the task."""
     if value["kind"] != "CronJob":
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the Kubernetes resource is a {value['kind']!r}, and only CronJobs are imported: "
             "create its schedule with `quorate schedules apply`"
         )
     if not _metadata(value, "name"):
-        raise CannotCarry("the CronJob has no name: add `metadata: {name: ...}`")
+        raise UnsupportedEntry("the CronJob has no name: add `metadata: {name: ...}`")
     spec = value["spec"]
     job = spec["jobTemplate"]["spec"]
     _check_job(job)
     policy = spec.get("concurrencyPolicy") or "Allow"
     if policy not in OVERLAPS:
-        raise CannotCarry(f"concurrencyPolicy {policy!r} is invalid: use {', '.join(OVERLAPS)}")
+        raise UnsupportedEntry(
+            f"concurrencyPolicy {policy!r} is invalid: use {', '.join(OVERLAPS)}"
+        )
     retries = RETRIES if job.get("backoffLimit") is None else job["backoffLimit"]
     total = job.get("activeDeadlineSeconds")
     limits = (total, job["template"]["spec"].get("activeDeadlineSeconds"))
@@ -141,7 +143,7 @@ def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
         "timeout_seconds": float(min(filter(None, limits), default=WEEK_SECONDS)),
     }  # fmt: skip
     if not isinstance(spec.get("suspend") or False, bool):
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the CronJob's field suspend is {spec['suspend']!r}: write true or false without "
             "quotes"
         )
@@ -166,15 +168,15 @@ def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
 def _check_job(job: Mapping[str, Any]) -> None:
     for name in ("completions", "parallelism"):
         if job.get(name) not in (None, 1):
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the CronJob's field {name} is {job[name]}, but a job is exactly one pod: use a "
                 "workflow for several"
             )
     if job.get("completionMode") == "Indexed":
-        raise CannotCarry("an Indexed Job has no equivalent: remove completionMode")
+        raise UnsupportedEntry("an Indexed Job has no equivalent: remove completionMode")
     for name in UNSUPPORTED:
         if job.get(name):
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the CronJob's field {name} has no equivalent, as Quorate retries jobs itself: "
                 "remove it"
             )
@@ -184,7 +186,7 @@ def _timing(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[st
     spec = value["spec"]
     text = str(spec["schedule"])
     if (count := field_count(text)) not in (0, 5):
-        raise CannotCarry(f"the schedule has {count} fields, but Kubernetes requires five")
+        raise UnsupportedEntry(f"the schedule has {count} fields, but Kubernetes requires five")
     last = (value.get("status") or {}).get("lastScheduleTime")
     since = last or _metadata(value, "creationTimestamp")
     fired_at = datetime.fromisoformat(since) if since else None
@@ -237,7 +239,7 @@ def _container(pod: Mapping[str, Any]) -> Mapping[str, Any]:
     containers: Sequence[Mapping[str, Any]] = pod.get("containers") or ()
     if pod.get("initContainers") or len(containers) != 1:
         names = [each.get("name") for each in [*(pod.get("initContainers") or ()), *containers]]
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the pod has {len(names)} containers ({', '.join(map(str, names))}), but a worker "
             "runs one command: combine them, or make a workflow with one step per container"
         )
@@ -250,7 +252,7 @@ def _payload(
     container = _container(pod)
     image = container.get("image") or "its image"
     if not container.get("command"):
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the container runs the entrypoint of {image}, which is not in this file: add it as "
             "`command` (`docker inspect -f '{{.Config.Entrypoint}} {{.Config.Cmd}}' IMAGE`)"
         )
@@ -292,7 +294,7 @@ def _resources(container: Mapping[str, Any]) -> dict[str, float]:
 def _amount(text: str) -> float:
     found = _AMOUNT.fullmatch(text)
     if found is None:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"{text!r} is not a valid quantity for a Kubernetes resource request: write 500m, 2 "
             "or 256Mi"
         )

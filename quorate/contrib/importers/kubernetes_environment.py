@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from .import_plan import CannotCarry
+from .import_plan import UnsupportedEntry
 
 _VARIABLE = re.compile(r"\$(\$|\(([^)]*)\))")
 _SECRET = "secret://"
@@ -37,7 +37,8 @@ class Values:
     def environment(
         self, container: Mapping[str, Any], namespace: str, assumptions: list[str]
     ) -> dict[str, str]:
-        """Appends a note to `assumptions` for each secret that must exist. Raises CannotCarry."""
+        """Appends a note to `assumptions` for each secret that must exist. Raises
+        UnsupportedEntry."""
         env: dict[str, str] = {}
         for each in container.get("envFrom") or ():
             prefix = each.get("prefix") or ""
@@ -68,9 +69,11 @@ class Values:
             found = self._object("ConfigMap", namespace, reference)
             if reference["key"] in found or reference.get("optional"):
                 return found.get(reference["key"])
-            raise CannotCarry(f"the ConfigMap {reference['name']} has no key {reference['key']}")
+            raise UnsupportedEntry(
+                f"the ConfigMap {reference['name']} has no key {reference['key']}"
+            )
         kind = next(iter(source), "valueFrom")
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the CronJob's environment variable {name} comes from a {kind}, which works only in "
             "a pod and not with --run-on worker: give it a `value`"
         )
@@ -78,7 +81,7 @@ class Values:
     def _object(self, kind: str, namespace: str, reference: Mapping[str, Any]) -> Mapping[str, str]:
         found = self._by_object.get((kind, namespace, reference["name"]))
         if found is None and not reference.get("optional"):
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the CronJob uses the {kind} {reference['name']}, which is not in this file: "
                 f"export it too, with `kubectl get cronjobs,{kind.lower()}s -o yaml`"
             )
@@ -99,7 +102,7 @@ def _value(kind: str, name: str, key: str, text: str, assumptions: list[str]) ->
 
 def text_of(value: Any) -> str:
     if not isinstance(value, str):
-        raise CannotCarry(f"the CronJob's value {value!r} is not a string: put it in quotes")
+        raise UnsupportedEntry(f"the CronJob's value {value!r} is not a string: put it in quotes")
     return value
 
 
@@ -111,7 +114,7 @@ def expanded(text: str, env: Mapping[str, str]) -> str:
             return "$"
         value = env.get(found[2], found[0])
         if _SECRET in value and re.match(r"[\w-]", text[found.end() :]):
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the CronJob's variable {found[0]} is a secret, and after the import the text "
                 "that follows it would become part of the secret's name: let a shell expand it, "
                 f"as ${{{found[2]}}}"

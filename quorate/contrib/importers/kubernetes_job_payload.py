@@ -12,7 +12,7 @@ from typing import Any
 
 from ..engines.base import GRACE_SECONDS_MAX
 from ..engines.kubernetes.task_payload import MAIN
-from .import_plan import CannotCarry
+from .import_plan import UnsupportedEntry
 from .kubernetes_environment import text_of
 
 GRACE_SECONDS_DEFAULT = 30  # in Kubernetes
@@ -23,13 +23,13 @@ def payload_of(
     job_template: Mapping[str, Any], namespace: str | None, seconds: float, assumptions: list[str]
 ) -> dict[str, Any]:
     """`seconds` is how long a pod may stay pending. Appends notes to `assumptions`. Raises
-    CannotCarry."""
+    UnsupportedEntry."""
     template = job_template["spec"]["template"]
     pod = deepcopy(dict(template["spec"]))
     container, *others = pod["containers"]
     if others:
         names = ", ".join(str(each.get("name")) for each in pod["containers"])
-        raise CannotCarry(
+        raise UnsupportedEntry(
             f"the pod has {len(pod['containers'])} containers ({names}), but a job ends when one "
             "container ends: move sidecars to initContainers with `restartPolicy: Always`, or make "
             "a workflow with one step per container"
@@ -74,7 +74,7 @@ def _check_strings(container: Mapping[str, Any]) -> None:
     """Kubernetes rejects an unquoted number here. Report that now, not on every run."""
     for field in ("command", "args"):
         if isinstance(container.get(field), str):
-            raise CannotCarry(f"`{field}` must be a list of strings, not one string")
+            raise UnsupportedEntry(f"`{field}` must be a list of strings, not one string")
         for word in container.get(field) or ():
             text_of(word)
     for variable in container.get("env") or ():
@@ -86,7 +86,7 @@ def _rename(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
     """The task follows the container named `main`, so the container and references to it get that
     name."""
     if any(each.get("name") == MAIN for each in pod.get("initContainers") or ()):
-        raise CannotCarry(f"an init container has the reserved name {MAIN}: rename it")
+        raise UnsupportedEntry(f"an init container has the reserved name {MAIN}: rename it")
     name, container["name"] = container.get("name"), MAIN
     pending: list[Any] = [pod]
     while pending:
@@ -105,7 +105,7 @@ def _without_duplicates(env: Sequence[Mapping[str, Any]]) -> list[Mapping[str, A
     values = " ".join(each.get("value") or "" for each in env)
     for each in env:
         if last[each["name"]] is not each and f"$({each['name']})" in values:
-            raise CannotCarry(
+            raise UnsupportedEntry(
                 f"the CronJob's environment variable {each['name']} is defined twice and used in "
                 "a value: give one of the definitions another name"
             )

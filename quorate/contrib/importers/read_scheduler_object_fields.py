@@ -10,7 +10,7 @@ from typing import Any
 
 from ...wire.parsing.cron.zones import zone
 from . import safe_pickle
-from .import_plan import CannotCarry
+from .import_plan import UnsupportedEntry
 from .safe_pickle import UnbuiltObject
 
 CLASS, STATE, PICKLE = "__apscheduler_class__", "__apscheduler_state__", "__apscheduler_pickle__"
@@ -69,7 +69,7 @@ def zone_name(value: Any) -> str | None:
 def required_zone(value: Any) -> str:
     name = zone_name(value)
     if name is None:
-        raise CannotCarry(
+        raise UnsupportedEntry(
             "the time zone of an imported trigger or date has no name: use one such as "
             "Europe/Berlin"
         )
@@ -122,9 +122,11 @@ def _of_bytes(raw: bytes) -> datetime:
 
 
 def plain(value: Any, what: str) -> Any:
-    """An argument as a JSON value. Raises CannotCarry."""
+    """An argument as a JSON value. Raises UnsupportedEntry."""
     if isinstance(value, float) and not isfinite(value):
-        raise CannotCarry(f"{what} is {value}, which JSON cannot represent: pass a string or None")
+        raise UnsupportedEntry(
+            f"{what} is {value}, which JSON cannot represent: pass a string or None"
+        )
     if value is None or isinstance(value, (str, int, float, bool)):
         return value
     if isinstance(value, (list, tuple)):
@@ -135,7 +137,7 @@ def plain(value: Any, what: str) -> Any:
         return found.isoformat()
     if isinstance(value, date):
         return value.isoformat()
-    raise CannotCarry(
+    raise UnsupportedEntry(
         f"{what} is a {kind(value)}, but a payload must be JSON: pass an id by which the task can "
         "load the object"
     )

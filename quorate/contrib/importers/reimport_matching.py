@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 SOURCE = "imported-from:"
 LEFT = "it left"  # starts the stored note of a schedule that an import has paused
-ALIKE = 0.6  # the similarity at which two commands count as the same
-ALIKE_CHARACTERS_MAX = 1_000
+SIMILARITY_MIN = 0.6  # the similarity at which two commands count as the same
+SIMILARITY_CHARACTERS_MAX = 1_000
 NAME_CHARACTERS_MAX = 40  # of an id that is made of a comment or command
 
 Key = Callable[[Mapping[str, Any]], Any]
@@ -192,7 +192,7 @@ def _matched(
         _match_lines(planned, found, pool, _line, may_repeat=True)
         _match_lines(planned, found, pool, _work)
         _match_lines(planned, found, pool, _about)
-        _match_lines(planned, found, pool, _when, _are_alike)
+        _match_lines(planned, found, pool, _when, _are_similar)
     return found
 
 
@@ -294,9 +294,9 @@ def _when(body: Mapping[str, Any]) -> tuple[Any, ...]:
     return body.get("schedule"), body.get("every_seconds"), body.get("timezone")
 
 
-def _are_alike(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-    first, second = (_command(body)[:ALIKE_CHARACTERS_MAX] for body in (one, other))
-    return SequenceMatcher(None, first, second, autojunk=False).ratio() >= ALIKE
+def _are_similar(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    first, second = (_command(body)[:SIMILARITY_CHARACTERS_MAX] for body in (one, other))
+    return SequenceMatcher(None, first, second, autojunk=False).ratio() >= SIMILARITY_MIN
 
 
 def _command(body: Mapping[str, Any]) -> str:

@@ -59,7 +59,7 @@ def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
     with _translating_errors():
         for statement, values in _statements(driver, jobs):
             _execute(connection, driver, statement, values)
-    _warn_if_alone(connection, driver)
+    _warn_if_no_transaction(connection, driver)
 
 
 async def write(connection: Any, jobs: Sequence[bytes]) -> None:
@@ -71,7 +71,7 @@ async def write(connection: Any, jobs: Sequence[bytes]) -> None:
     with _translating_errors():
         for statement, values in _statements(driver, jobs):
             await _execute_async(connection, driver, statement, values)
-    _warn_if_alone(connection, driver)
+    _warn_if_no_transaction(connection, driver)
 
 
 # Whether a transaction is open. SQLAlchemy begins one by itself.
@@ -85,7 +85,7 @@ IS_OPEN: dict[str, Callable[[Any], bool]] = {
 }
 
 
-def _warn_if_alone(connection: Any, driver: str) -> None:
+def _warn_if_no_transaction(connection: Any, driver: str) -> None:
     if driver in IS_OPEN and not IS_OPEN[driver](connection):
         _warn_once(driver)
 

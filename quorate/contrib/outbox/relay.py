@@ -31,8 +31,8 @@ T = TypeVar("T")
 
 PAUSE_MIN_SECONDS, PAUSE_MAX_SECONDS = 0.002, 0.1
 QUIET_SHARE = 0.1  # The polling pause is this share of the idle time.
-LOOK_EVERY_SECONDS = 5.0  # Interval of the checks for abandoned batches and a backlog.
-TOLD_EVERY_SECONDS = 60.0
+POLL_SECONDS = 5.0  # Interval of the checks for abandoned batches and a backlog.
+BACKLOG_LOG_SECONDS = 60.0
 OLD_SECONDS = 10.0
 RETRY_SECONDS = 2.0  # For one request. The relay itself retries forever.
 LAST_SECONDS = 3.0  # For the batch in flight when the relay is stopped.
@@ -214,7 +214,7 @@ class Relay:
             await call(self._claims.abandon, self._unsettled)
             self._unsettled = ""
         # Set first, so that new rows get their turn even if taking over keeps failing.
-        self._check_at = asyncio.get_running_loop().time() + LOOK_EVERY_SECONDS
+        self._check_at = asyncio.get_running_loop().time() + POLL_SECONDS
         claim: Claim | None = await call(self._claims.take_over)
         if claim is None:
             await self._log_backlog(call)
@@ -253,7 +253,7 @@ class Relay:
 
     async def _log_backlog(self, call: Callable[..., Any]) -> None:
         now = asyncio.get_running_loop().time()
-        if now - self._logged_at < TOLD_EVERY_SECONDS:
+        if now - self._logged_at < BACKLOG_LOG_SECONDS:
             return
         count, oldest_seconds = await call(self._claims.backlog)
         if oldest_seconds > OLD_SECONDS:

@@ -22,7 +22,11 @@ NUMBER_HEADER = "X-Quorate-Key-Number"
 SETTLED = "idempotency_mismatch"  # The cluster already has later batches of this relay.
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 FORBIDDEN = 403
-MAY_BE_THE_JOBS = (FORBIDDEN, 429, 500)  # statuses after which a batch of other jobs may succeed
+JOB_SPECIFIC_STATUSES = (
+    FORBIDDEN,
+    429,
+    500,
+)  # statuses after which a batch of other jobs may succeed
 UNREADABLE = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 SMALLER = "keep the data in a table of this database, and submit its key"
 NEAR_SECONDS = 60  # Allowance for clock skew.
@@ -42,7 +46,11 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
         if error.code == SETTLED:
             return Outcome(claim)
         is_invalid = isinstance(error, ValidationError | Conflict | PayloadTooLarge)
-        if not is_invalid and error.code not in NO_ROOM and error.status not in MAY_BE_THE_JOBS:
+        if (
+            not is_invalid
+            and error.code not in NO_ROOM
+            and error.status not in JOB_SPECIFIC_STATUSES
+        ):
             raise
         seconds = time.monotonic() - began_at
         # An earlier attempt may have been accepted, or may still be on its way. An empty batch

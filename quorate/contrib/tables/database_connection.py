@@ -55,7 +55,7 @@ def own_name(table: str) -> str:
     return found[1:-1].replace('""', '"')
 
 
-def beside(table: str, name: str) -> str:
+def sibling_table(table: str, name: str) -> str:
     """Return the quoted name of another table in the same schema."""
     return ".".join([*_PART.findall(table)[:-1], quoted(name)])
 

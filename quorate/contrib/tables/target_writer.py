@@ -23,10 +23,10 @@ from .database_connection import (
     PostgreSQLStore,
     Row,
     Store,
-    beside,
     listed,
     own_name,
     quoted,
+    sibling_table,
 )
 from .errors import LoadRefused
 from .row_conversion import Batch, Reject, as_json
@@ -61,13 +61,13 @@ class Target:
         self, store: Store, table: str, name: str, key: Sequence[str], *, replaces: bool = False
     ) -> None:
         self.store, self._final, self._name, self._key = store, table, name, key
-        self._loads, self._rejects = beside(table, LOADS), beside(table, REJECTED)
+        self._loads, self._rejects = sibling_table(table, LOADS), sibling_table(table, REJECTED)
         self._own = own_name(table)
         if self._own.lower() in (LOADS, REJECTED) or self._own.lower().startswith(SPARE):
             raise LoadRefused(f"The table name {self._own} is reserved. Choose another target.")
         self._replaces = replaces
         spare = SPARE + sha256(f"{self._own}\0{name}".encode()).hexdigest()[:16]
-        self._table = beside(table, spare) if replaces else table
+        self._table = sibling_table(table, spare) if replaces else table
         self._holder = uuid4().hex
         self._source = ""
         self.columns: list[Column] = []  # the columns that this load writes

@@ -22,7 +22,7 @@ from .process_task_tracking import PROCESS, Process
 KEPT_S = 1e9  # The keep-alive timeout of connections. It is long because idle time is skipped.
 
 
-def clients_apart(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
+def isolate_clients(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
     """Gives each simulated process its own copy of a client's per-loop state: the connections, the
     task that sends submissions and the task that waits for results."""
     get, take_all = PerLoop.get, PerLoop.take_all

@@ -11,11 +11,11 @@ from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from .deterministic_threads import SteppedThreads, Turns
-from .lazy_follower_replication import CalmLedger
+from .deterministic_threads import SteppedThreads, ThreadScheduler
+from .lazy_follower_replication import FastCommitLedger
 from .node import Disk, MemoryHistory, SimulatedNode, WorldClock, settings_of
 from .patch_running_loop import NEVER, SimulatedLoop
-from .process_task_tracking import LIVES, PROCESS, Process
+from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, Process
 from .worker import SimulatedWorker
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ if TYPE_CHECKING:
 NODE_AWAY_S = (1.0, 30.0)
 WORKER_AWAY_S = (0.1, 10.0)
 # No time is skipped for this long after a crash, so that refused requests are retried.
-UPSET_S = 1.0
+AFTER_FAULT_S = 1.0
 RETRY_S = 1.0  # No time is skipped for this long after a log entry while jobs are ready.
-PATIENCE_S = 30.0  # After this long, time is skipped even if the cluster has not recovered.
+TIMEOUT_S = 30.0  # After this long, time is skipped even if the cluster has not recovered.
 
 
 class Quorum:
@@ -72,13 +72,13 @@ class Cluster:
         self.app = app
         self.loop = loop
         self.rng = rng
-        self.turns = Turns(loop)
+        self.turns = ThreadScheduler(loop)
         loop.threads = SteppedThreads(self.turns)
         self._clock = clock
         self._record = tell
         self._observe = observe
         self._nodes_count, self._workers_count, self._slots = counts
-        self.ledger = CalmLedger(Quorum(loop), rng, self._nodes_count, loop.clock)
+        self.ledger = FastCommitLedger(Quorum(loop), rng, self._nodes_count, loop.clock)
         self._settings = [
             settings_of(number, self._nodes_count, folder)
             for number in range(1, self._nodes_count + 1)
@@ -141,7 +141,7 @@ class Cluster:
         place = next(place for place, each in self.nodes.items() if each is node)
         del self.nodes[place]
         self._record(f"{node.process.name} is killed")
-        self.ledger.struck()
+        self.ledger.record_fault()
         node.kill()
         self.later(self.rng.uniform(*NODE_AWAY_S), self.start_node, place)
 
@@ -165,7 +165,7 @@ class Cluster:
         self._record(
             f"{worker.process.name} is killed" + (f" while it runs {jobs}" if jobs else "")
         )
-        self.ledger.struck()
+        self.ledger.record_fault()
         worker.process.kill()
         self.later(self.rng.uniform(*WORKER_AWAY_S), self.start_worker, place)
 
@@ -184,7 +184,7 @@ class Cluster:
         """Schedules a call on the test's clock, which includes skipped time."""
         variables = Process("").context
         variables.run(PROCESS.set, None)
-        variables.run(LIVES.set, True)
+        variables.run(SEES_SKIPPED_TIME.set, True)
         variables.run(self.loop.call_later, seconds, self._unless_stopped, call, *arguments)
 
     def _unless_stopped(self, call: Callable[..., object], *arguments: Any) -> None:
@@ -247,9 +247,9 @@ class Cluster:
             self._entries, self._changed_s = len(ledger.entries), now_s
         if not self.loop.network.is_calm():
             return False
-        if now_s - max(self._changed_s, self._disturbed_s) > PATIENCE_S:
+        if now_s - max(self._changed_s, self._disturbed_s) > TIMEOUT_S:
             return True
-        if now_s - self._disturbed_s < UPSET_S:
+        if now_s - self._disturbed_s < AFTER_FAULT_S:
             return False
         leader = self.leader()
         if leader is None or leader.consensus.tail or ledger._election is not None:

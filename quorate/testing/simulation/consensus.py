@@ -66,7 +66,7 @@ class SimConsensus:
         self._fail = fail
         self._expiry: asyncio.TimerHandle | None = None
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Recover from the snapshot, if there is one, and join."""

@@ -19,15 +19,15 @@ if TYPE_CHECKING:
     from .patch_running_loop import SimulatedLoop
 
 T = TypeVar("T")
-LOOK_S = 1.0  # The real time between two checks of a thread that has not yielded.
+POLL_S = 1.0  # The real time between two checks of a thread that has not yielded.
 
 
-class Baton:
+class TurnLock:
     """The lock on which a thread waits for its turn. `Condition` wakes it through `release`."""
 
     __slots__ = ("_lock", "_turns", "is_given")
 
-    def __init__(self, turns: Turns) -> None:
+    def __init__(self, turns: ThreadScheduler) -> None:
         self._lock = threading.Lock()
         self._lock.acquire()
         self._turns = turns
@@ -41,14 +41,14 @@ class Baton:
         """Lets the thread run until it waits or ends. Call this from the event loop."""
         if not self.is_given:
             self.is_given = True
-            self._turns.go_on(self._lock.release)
+            self._turns.resume(self._lock.release)
 
     def release(self) -> None:
         """Schedules the thread's turn. Any thread may call this."""
         self._turns.loop.call_soon_threadsafe(self.pass_on)
 
 
-class Turns:
+class ThreadScheduler:
     """Ensures that only the event loop or one thread runs at a time."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
@@ -62,7 +62,7 @@ class Turns:
         self.is_waiting = False  # Whether the loop waits for that thread.
         self._back = threading.Lock()
         self._back.acquire()
-        self._resting: dict[Baton, None] = {}
+        self._resting: dict[TurnLock, None] = {}
 
     def is_here(self) -> bool:
         """Returns whether the calling thread belongs to the simulation. Other threads, such as a
@@ -73,13 +73,13 @@ class Turns:
     def is_stepped(self) -> bool:
         return threading.get_ident() in self.threads
 
-    def go_on(self, wake: Callable[[], object]) -> None:
+    def resume(self, wake: Callable[[], object]) -> None:
         """Wakes a thread, and returns when it waits or has ended. Call this from the event loop."""
         self.is_waiting = True
         wake()
         waited_s = 0.0
-        while not self._back.acquire(timeout=LOOK_S):
-            waited_s += LOOK_S
+        while not self._back.acquire(timeout=POLL_S):
+            waited_s += POLL_S
             if self.on_wait(waited_s):
                 break
         self.is_waiting = False
@@ -97,7 +97,7 @@ class Turns:
         with suppress(RuntimeError):  # The loop has abandoned this thread.
             self._back.release()
 
-    def rest(self, baton: Baton) -> None:
+    def rest(self, baton: TurnLock) -> None:
         """Yields the calling thread's turn until `baton` wakes it. Raises ThreadStopped when the
         simulation ends or the thread's worker is killed, so that the thread releases its locks."""
         process = PROCESS.get()
@@ -117,22 +117,22 @@ class Turns:
         if self.is_over or (process is not None and process.is_dead):
             raise ThreadStopped
 
-    def begin_with(self, baton: Baton) -> bool:
+    def begin_with(self, baton: TurnLock) -> bool:
         """Waits for a new thread's first turn. Returns False if the simulation ends before it."""
         baton.take()
         self._resting.pop(baton, None)
         self.begin()
         return not self.is_over
 
-    def new_thread(self) -> Baton:
+    def new_thread(self) -> TurnLock:
         """Returns the baton for a new thread's first turn."""
-        baton = Baton(self)
+        baton = TurnLock(self)
         self._resting[baton] = None
         return baton
 
     def pause(self, seconds: float) -> None:
         """Sleeps in virtual time. This replaces `time.sleep` in simulated threads."""
-        baton = Baton(self)
+        baton = TurnLock(self)
         self.loop.call_later(max(seconds, 0.0), baton.pass_on)
         self.rest(baton)
 
@@ -146,14 +146,14 @@ class Turns:
 class SteppedThreads(JobThreads):
     """The threads of one simulated worker, or of `asyncio.to_thread`."""
 
-    def __init__(self, turns: Turns) -> None:
+    def __init__(self, turns: ThreadScheduler) -> None:
         super().__init__()
         self._turns = turns
 
     def run(self, function: Callable[[], Any], waiter: Future | None = None) -> Future:
         begun: list[asyncio.Future[Any]] = []
         run = super().run
-        self._turns.go_on(lambda: begun.append(run(function, waiter)))
+        self._turns.resume(lambda: begun.append(run(function, waiter)))
         return begun[0]
 
     def _answer(self, ended: Future, function: Callable[[], Any], waiter: Future | None) -> None:
@@ -175,10 +175,10 @@ class SteppedThreads(JobThreads):
 class SteppedQueue:
     """Replaces the SimpleQueue through which the event loop sends work to a thread."""
 
-    def __init__(self, turns: Turns) -> None:
+    def __init__(self, turns: ThreadScheduler) -> None:
         self._turns = turns
         self._items: deque[Any] = deque()
-        self._waiting: Baton | None = None
+        self._waiting: TurnLock | None = None
 
     def put(self, item: Any) -> None:
         self._items.append(item)
@@ -188,7 +188,7 @@ class SteppedQueue:
 
     def get(self, timeout: float | None = None) -> Any:
         if not self._items:
-            self._waiting = Baton(self._turns)
+            self._waiting = TurnLock(self._turns)
             self._turns.rest(self._waiting)
         return self._items.popleft()
 

@@ -20,9 +20,9 @@ from ...application.telemetry_observers import WATCHERS
 from ...clients.transport import Transport
 from ...errors import NonRetryable
 from ...utils import django_connections
-from .app_sharing_between_workers import clients_apart, known_sessions
+from .app_sharing_between_workers import isolate_clients, known_sessions
 from .bypass_aiohttp_mocks import NODES
-from .deterministic_threads import SteppedQueue, Turns
+from .deterministic_threads import SteppedQueue, ThreadScheduler
 from .monkeypatching import replace
 from .network import NO_NETWORK, NoNetwork
 from .patched_time import virtual_time
@@ -39,7 +39,7 @@ ELSEWHERE = (
 
 
 @contextmanager
-def undisturbed() -> Iterator[None]:
+def without_integrations() -> Iterator[None]:
     """Disables integrations that other tests may have set up: Django, whose threads ignore virtual
     time, and Sentry, which expects the context of a real worker."""
     with ExitStack() as stack:
@@ -51,10 +51,10 @@ def undisturbed() -> Iterator[None]:
 
 
 @contextmanager
-def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
+def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) -> Iterator[None]:
     """Makes clocks and random numbers follow the seed, and blocks real sockets."""
     with ExitStack() as stack:
-        stack.enter_context(undisturbed())
+        stack.enter_context(without_integrations())
         # With the default thresholds, garbage collection takes a quarter of the time.
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(50_000, 20, 50)
@@ -65,7 +65,7 @@ def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
             stack, calls_from_sync_functions, "SimpleQueue",
             lambda: SteppedQueue(turns) if turns.is_here() else SimpleQueue(),
         )  # fmt: skip
-        clients_apart(stack, turns.loop)
+        isolate_clients(stack, turns.loop)
         known_sessions(stack)
         connect = socket.socket.connect
 
@@ -75,11 +75,11 @@ def surroundings(clock: WorldClock, turns: Turns, seed: int) -> Iterator[None]:
             connect(sock, address)
 
         replace(stack, socket.socket, "connect", refuse)
-        replace(stack, Transport, "_ask", _asks_only_here(turns))
+        replace(stack, Transport, "_ask", _refuse_outside_requests(turns))
         yield
 
 
-def _seed_randomness(stack: ExitStack, turns: Turns, seed: int) -> None:
+def _seed_randomness(stack: ExitStack, turns: ThreadScheduler, seed: int) -> None:
     """Seeds `random`, and the entropy source of `uuid` and `secrets`."""
     stack.callback(random.setstate, random.getstate())
     random.seed(seed)
@@ -92,7 +92,7 @@ def _seed_randomness(stack: ExitStack, turns: Turns, seed: int) -> None:
     replace(stack, random, "_urandom", urandom)
 
 
-def _asks_only_here(turns: Turns) -> Callable[..., Any]:
+def _refuse_outside_requests(turns: ThreadScheduler) -> Callable[..., Any]:
     """Makes a request to a node outside the simulation fail at once. The client would otherwise
     retry as it does during an outage."""
     ask = Transport._ask

@@ -17,28 +17,28 @@ from .consensus import SimConsensus
 from .replicated_log import Ledger
 
 if TYPE_CHECKING:
-    from .patch_running_loop import Passing
+    from .patch_running_loop import VirtualClock
 
 REPLAYED_MAX = 100  # A follower that lags by more entries copies another node's state instead.
-UPSET_S = 30.0  # How long commits stay realistic after a fault.
-CALM_COMMIT_S = (0.001, 0.008)
+AFTER_FAULT_S = 30.0  # How long commits stay realistic after a fault.
+FAST_COMMIT_S = (0.001, 0.008)
 SLOW_PROBABILITY = 0.03  # The share of entries that take the realistic path anyway.
 
 
-class CalmLedger(Ledger):
+class FastCommitLedger(Ledger):
     """A replicated log that commits at once, except around faults. There it simulates latency, so
     that faults hit entries in flight."""
 
     faults_expected = 0
     _calm_from_s = 0.0
 
-    def __init__(self, loop: Any, rng: Random, size: int, clock: Passing) -> None:
+    def __init__(self, loop: Any, rng: Random, size: int, clock: VirtualClock) -> None:
         super().__init__(loop, rng, size)
         self._clock = clock
 
-    def struck(self) -> None:
-        """Records a fault, which turns on realistic commits for `UPSET_S`."""
-        self._calm_from_s = self._clock.awake_s + UPSET_S
+    def record_fault(self) -> None:
+        """Records a fault, which turns on realistic commits for `AFTER_FAULT_S`."""
+        self._calm_from_s = self._clock.awake_s + AFTER_FAULT_S
 
     def appended(self, member: SimConsensus) -> None:
         is_calm = not self.faults_expected and self._clock.awake_s >= self._calm_from_s
@@ -52,7 +52,7 @@ class CalmLedger(Ledger):
         leader = self.leader
         if leader is None or not leader.tail or not self.is_effective(leader):
             return
-        self._clock.awake_s += self.rng.uniform(*CALM_COMMIT_S)
+        self._clock.awake_s += self.rng.uniform(*FAST_COMMIT_S)
         while leader.tail:
             proposal = leader.tail.popleft()
             self.entries.append(proposal.entry)
@@ -61,10 +61,10 @@ class CalmLedger(Ledger):
         leader._advance(len(self.entries))
 
 
-class LateConsensus(SimConsensus):
+class LazyConsensus(SimConsensus):
     """A member that applies entries as they commit only while it is the leader."""
 
-    _machine: LateState
+    _machine: LazyState
     _is_catching_up = False
 
     async def start(self) -> None:
@@ -109,14 +109,14 @@ class LateConsensus(SimConsensus):
         super()._follow(term, leader_id)
 
 
-class LateState(RaftState):
+class LazyState(RaftState):
     """A replica that catches up when it is read. One that may be behind has no attribute `state`,
     so that reading a leader's costs nothing."""
 
     def __getattr__(self, name: str) -> Any:
         if name != "state":
             raise AttributeError(name)
-        cast(LateConsensus, self.consensus).catch_up()
+        cast(LazyConsensus, self.consensus).catch_up()
         return self._behind
 
     def show(self) -> None:

@@ -19,10 +19,10 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 from .consensus import Snapshot
-from .lazy_follower_replication import LateConsensus, LateState
+from .lazy_follower_replication import LazyConsensus, LazyState
 from .node_clock import SimClock
 from .patch_running_loop import NEVER, SimulatedLoop
-from .process_task_tracking import LIVES, Process
+from .process_task_tracking import SEES_SKIPPED_TIME, Process
 from .replicated_log import Ledger
 
 ALL_TIME_MS = 1 << 60
@@ -91,7 +91,7 @@ class Disk:
 class SimulatedNode(Node):
     """One incarnation of a simulated node."""
 
-    consensus: LateConsensus
+    consensus: LazyConsensus
 
     def __init__(
         self, settings: Settings, clock: WorldClock, ledger: Ledger, disk: Disk, process: Process
@@ -107,12 +107,12 @@ class SimulatedNode(Node):
         self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
     ) -> RaftState:
         make = cast(Any, self._make_consensus)
-        return LateState(config, clock, own_http, make, support=support, level=HIGHEST_LEVEL)
+        return LazyState(config, clock, own_http, make, support=support, level=HIGHEST_LEVEL)
 
     def _make_consensus(
         self, config: ConsensusConfig, machine: RaftState, on_role: Callable[..., None]
     ) -> Consensus:
-        self.consensus = LateConsensus(self._ledger, config, machine, on_role, self._fail)
+        self.consensus = LazyConsensus(self._ledger, config, machine, on_role, self._fail)
         self.consensus.snapshot = self._disk.snapshot
         return cast(Consensus, self.consensus)
 
@@ -153,9 +153,9 @@ class SimulatedNode(Node):
 
     def leapt(self) -> None:
         """Fires the leader's timers that became due during skipped time."""
-        self.process.context.copy().run(self._look_at_clock)
+        self.process.context.copy().run(self._fire_due_timers)
 
-    def _look_at_clock(self) -> None:
+    def _fire_due_timers(self) -> None:
         due_ms = self.raft.state.timers.wheel.next_due_ms()
         if due_ms is not None and due_ms <= self.clock.now_ms():
             for actor in self.leader_duties._actors:
@@ -171,11 +171,11 @@ def _lived(wait: Callable[..., Awaitable[bool]]) -> Callable[..., Coroutine[Any,
     during skipped time, so the request must time out then too."""
 
     async def wait_on(*arguments: Any) -> bool:
-        token = LIVES.set(True)
+        token = SEES_SKIPPED_TIME.set(True)
         try:
             return await wait(*arguments)
         finally:
-            LIVES.reset(token)
+            SEES_SKIPPED_TIME.reset(token)
 
     return wait_on
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from .network import Network
-from .process_task_tracking import LIVES, PROCESS, call_as, inherited, own_task
+from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, call_as, inherited, own_task
 
 if TYPE_CHECKING:
     from .deterministic_threads import SteppedThreads
@@ -40,7 +40,7 @@ TIMERS_MAX = 1000  # Cancelled timers are removed when the heap grows beyond thi
 class SimulatedLoop(asyncio.SelectorEventLoop):
     """An event loop in virtual time. `begin` converts a running asyncio loop to this class."""
 
-    clock: Passing
+    clock: VirtualClock
     network: Network
     threads: SteppedThreads  # The threads of `asyncio.to_thread`.
     before: tuple[list[asyncio.TimerHandle], bool]  # The timers and the debug flag before `begin`.
@@ -57,7 +57,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         clock = self.clock
-        return clock.awake_s + clock.leapt_s if LIVES.get() else clock.awake_s
+        return clock.awake_s + clock.leapt_s if SEES_SKIPPED_TIME.get() else clock.awake_s
 
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Any = None
@@ -81,7 +81,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
             handle.cancel()
             return handle
         clock = self.clock
-        if not LIVES.get():
+        if not SEES_SKIPPED_TIME.get():
             clock.awake.add(when, handle)
         elif _is_of_request(callback):
             clock.awake.add(when - clock.leapt_s, handle)
@@ -102,7 +102,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     ) -> Any:
         """Runs a function of a node or a worker at once. A function of a test or a task gets a
         thread, because it may sleep."""
-        if LIVES.get():
+        if SEES_SKIPPED_TIME.get():
             call = partial(func, *args)
             if isinstance(executor, ThreadPoolExecutor):
                 return asyncio.wrap_future(executor.submit(call), loop=self)
@@ -176,7 +176,7 @@ class Timers:
         return [(when, each) for when, _, each in sorted(self._heap) if not each._cancelled]
 
 
-class Passing:
+class VirtualClock:
     """The virtual clock, which advances when the loop has nothing to run."""
 
     def __init__(self, loop: SimulatedLoop, awake_s: float) -> None:
@@ -252,7 +252,7 @@ def begin(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
     now_s, older = loop.time(), known._scheduled
     loop.__class__ = SimulatedLoop
     changed = cast(SimulatedLoop, loop)
-    changed.clock = Passing(changed, BEGIN_S)
+    changed.clock = VirtualClock(changed, BEGIN_S)
     changed.network = Network(changed)
     for handle in sorted(older):
         changed.clock.awake.add(BEGIN_S + handle.when() - now_s, handle)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from .monkeypatching import replace
 
 if TYPE_CHECKING:
-    from .deterministic_threads import Turns
+    from .deterministic_threads import ThreadScheduler
     from .node import WorldClock
 
 # Only these standard modules import clock functions by name. Test runners are not patched.
@@ -26,7 +26,7 @@ OF_NOW = ("localtime", "gmtime", "ctime", "asctime", "strftime")
 RUNNERS = ("_pytest", "pytest", "pluggy", "xdist", "execnet", "hypothesis", "coverage")
 
 
-def virtual_time(stack: ExitStack, clock: WorldClock, turns: Turns) -> None:
+def virtual_time(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) -> None:
     """Patches the clock functions until `stack` closes."""
     loop, real = turns.loop, {name: getattr(time, name) for name in OF_NOW}
 
@@ -68,7 +68,7 @@ def virtual_time(stack: ExitStack, clock: WorldClock, turns: Turns) -> None:
 
 
 def _patched(
-    turns: Turns, virtual: Callable[..., Any], real: Callable[..., Any]
+    turns: ThreadScheduler, virtual: Callable[..., Any], real: Callable[..., Any]
 ) -> Callable[..., Any]:
     @wraps(real)
     def call(*args: Any) -> Any:
@@ -91,7 +91,7 @@ def _imported(names: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
                     yield module, name, value
 
 
-def _replace_now(stack: ExitStack, turns: Turns, now_s: Callable[[], float]) -> None:
+def _replace_now(stack: ExitStack, turns: ThreadScheduler, now_s: Callable[[], float]) -> None:
     """Patches `datetime.now` and `utcnow` in place, because code holds references to the class.
     `today` calls `time.time`, so it needs no patch."""
     # A class written in C rejects `setattr`, but the garbage collector exposes its dict.

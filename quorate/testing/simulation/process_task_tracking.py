@@ -27,7 +27,7 @@ class Process:
         self.on_kill: dict[Callable[[], None], None] = {}
         self.context = contextvars.copy_context()
         self.context.run(PROCESS.set, self)
-        self.context.run(LIVES.set, False)
+        self.context.run(SEES_SKIPPED_TIME.set, False)
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.get_running_loop().create_task(work, context=self.context)
@@ -96,7 +96,9 @@ PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar(
 )
 # True for code whose clock includes skipped time, such as tests and tasks. The clock of heartbeats
 # and polls stands still while time is skipped.
-LIVES: contextvars.ContextVar[bool] = contextvars.ContextVar("simulated_lives", default=True)
+SEES_SKIPPED_TIME: contextvars.ContextVar[bool] = contextvars.ContextVar(
+    "simulated_lives", default=True
+)
 
 
 def inherited(

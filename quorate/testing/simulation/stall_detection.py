@@ -18,7 +18,7 @@ from . import Stuck
 from .patch_running_loop import TURNS
 
 if TYPE_CHECKING:
-    from .deterministic_threads import Turns
+    from .deterministic_threads import ThreadScheduler
     from .patch_running_loop import SimulatedLoop
 
 WAIT_S = 10.0  # The real time for which a thread may be idle.
@@ -28,10 +28,12 @@ SIGNAL = getattr(signal, "SIGURG", None)  # A signal that programs rarely use.
 Line = tuple[str, int, str]  # file, number, function
 
 
-class Stalls:
+class StallDetector:
     """Cancels a test that would wait forever."""
 
-    def __init__(self, loop: SimulatedLoop, turns: Turns, test: asyncio.Task[Any]) -> None:
+    def __init__(
+        self, loop: SimulatedLoop, turns: ThreadScheduler, test: asyncio.Task[Any]
+    ) -> None:
         self.why = ""
         self._cancels = 0
         self._cancelled_in = -1  # The loop iteration of the latest cancellation.

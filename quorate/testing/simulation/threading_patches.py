@@ -19,18 +19,18 @@ from weakref import WeakKeyDictionary
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
 from ...utils.minimal_thread_pool import JobThread
-from .deterministic_threads import Baton
+from .deterministic_threads import TurnLock
 from .monkeypatching import replace
-from .process_task_tracking import LIVES, PROCESS, Process, call_as
+from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, Process, call_as
 
 if TYPE_CHECKING:
-    from .deterministic_threads import Turns
+    from .deterministic_threads import ThreadScheduler
 
 BLOCKED_S = 10.0  # The real time for which the event loop may block on a thread.
 Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], Process | None]
 
 
-def stepped_threads(stack: ExitStack, turns: Turns) -> None:
+def stepped_threads(stack: ExitStack, turns: ThreadScheduler) -> None:
     """Patches threads, conditions, thread pools and selectors until `stack` closes."""
     ended: WeakKeyDictionary[Thread, threading.Event] = WeakKeyDictionary()
     replace(stack, Condition, "wait", _stepped_wait(turns, Condition.wait))
@@ -43,7 +43,7 @@ def stepped_threads(stack: ExitStack, turns: Turns) -> None:
     replace(stack, kind, "select", _stepped_select(turns, kind.select))
 
 
-def _stepped_wait(turns: Turns, real: Callable[..., bool]) -> Callable[..., bool]:
+def _stepped_wait(turns: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
     """Wraps `Condition.wait`, on which Event, Queue, Semaphore and Future are built."""
 
     def wait(self: Any, timeout: float | None = None) -> bool:
@@ -62,7 +62,7 @@ def _stepped_wait(turns: Turns, real: Callable[..., bool]) -> Callable[..., bool
             raise RuntimeError("cannot wait on un-acquired lock")
         if timeout is not None and timeout <= 0:
             return False
-        baton = Baton(turns)
+        baton = TurnLock(turns)
         self._waiters.append(baton)
         held = self._release_save()
         try:
@@ -83,7 +83,9 @@ def _stepped_wait(turns: Turns, real: Callable[..., bool]) -> Callable[..., bool
 
 
 def _stepped_start(
-    turns: Turns, real: Callable[..., None], ended: WeakKeyDictionary[Thread, threading.Event]
+    turns: ThreadScheduler,
+    real: Callable[..., None],
+    ended: WeakKeyDictionary[Thread, threading.Event],
 ) -> Callable[..., None]:
     def start(self: Thread) -> None:
         if not turns.is_here() or not _takes_turns(self):
@@ -92,7 +94,7 @@ def _stepped_start(
         run, baton, over = self.run, turns.new_thread(), threading.Event()
         variables = contextvars.Context()
         variables.run(PROCESS.set, PROCESS.get())
-        variables.run(LIVES.set, LIVES.get())
+        variables.run(SEES_SKIPPED_TIME.set, SEES_SKIPPED_TIME.get())
 
         def take_turns(_: Thread) -> None:
             try:
@@ -115,7 +117,7 @@ def _stepped_start(
     return start
 
 
-def _outside(turns: Turns, begin: Callable[[], None]) -> None:
+def _outside(turns: ThreadScheduler, begin: Callable[[], None]) -> None:
     """Starts a thread while the caller waits in real time. A new thread signals that it has started
     before it waits for its turn."""
     ident = threading.get_ident()
@@ -135,11 +137,13 @@ def _takes_turns(thread: Thread) -> bool:
         return True
     code = getattr(getattr(thread, "_target", None) or type(thread).run, "__code__", None)
     is_of_library = thread.daemon and "site-packages" in getattr(code, "co_filename", "")
-    return LIVES.get() and not isinstance(thread, JobThread) and not is_of_library
+    return SEES_SKIPPED_TIME.get() and not isinstance(thread, JobThread) and not is_of_library
 
 
 def _stepped_join(
-    turns: Turns, real: Callable[..., None], ended: WeakKeyDictionary[Thread, threading.Event]
+    turns: ThreadScheduler,
+    real: Callable[..., None],
+    ended: WeakKeyDictionary[Thread, threading.Event],
 ) -> Callable[..., None]:
     def join(self: Thread, timeout: float | None = None) -> None:
         over = ended.get(self)
@@ -208,7 +212,7 @@ def _answer(
 
 
 def _stepped_submit(
-    turns: Turns, real: Callable[..., Any], pools: WeakKeyDictionary[Pool, Calls]
+    turns: ThreadScheduler, real: Callable[..., Any], pools: WeakKeyDictionary[Pool, Calls]
 ) -> Callable[..., Any]:
     def submit(self: Pool, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not turns.is_here():
@@ -223,7 +227,7 @@ def _stepped_submit(
 
 
 def _stepped_shutdown(
-    turns: Turns, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
+    turns: ThreadScheduler, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
 ) -> Callable[..., None]:
     def shutdown(self: Pool, wait: bool = True, *, cancel_futures: bool = False) -> None:
         left = [*pools[self].left] if self in pools and turns.is_here() else []
@@ -237,7 +241,7 @@ def _stepped_shutdown(
     return shutdown
 
 
-def _stepped_select(turns: Turns, real: Callable[..., Any]) -> Callable[..., Any]:
+def _stepped_select(turns: ThreadScheduler, real: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps `select`, so that `asyncio.run` inside a synchronous function waits in virtual time."""
 
     def select(self: Any, timeout: float | None = None) -> Any:

@@ -21,10 +21,10 @@ from ...clients.durations import Duration, to_seconds
 from ...wire.parsing.trace_context_in_payload import split_origin
 from .cluster import Cluster
 from .deterministic_threads import OwnLoop
-from .global_patches import surroundings
+from .global_patches import simulated_environment
 from .node import WorldClock
 from .patch_running_loop import SimulatedLoop, begin, end
-from .stall_detection import Stalls
+from .stall_detection import StallDetector
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects, Finished
@@ -35,7 +35,14 @@ EVENTS_SHOWN = 20  # How many lines of the event log a failure shows.
 BEGIN_S = END_S = 120.0
 NOT_CLOSED = "the block has ended, but the application's client does not close"
 PAUSE_S_MAX = 600.0  # The longest interval between two checks in `settle`.
-STRIKE_S = (0.0, 0.001, 0.01, 0.1, 1.0, 60.0)  # The possible delays of a fault after a job starts.
+FAULT_DELAYS_S = (
+    0.0,
+    0.001,
+    0.01,
+    0.1,
+    1.0,
+    60.0,
+)  # The possible delays of a fault after a job starts.
 
 DAY_S = 86_400.0
 SEEN_MAX = 10_000  # Extrapolate after this many scheduled jobs, even before a day has passed.
@@ -67,7 +74,7 @@ class World:
         self.jobs: list[PastJob] = []  # Finished jobs, in the order in which they ended.
         self.story: deque[str] = deque(maxlen=100_000)  # The event log, one line per event.
         self.cluster: Cluster
-        self.pace: Pace
+        self.pace: LaunchRateGuard
         self._loop = loop
         self._clock = clock
         self._rng = Random(seed)
@@ -124,13 +131,13 @@ class World:
         if leader is not None:
             name = leader.settings.advertise
             self.tell(f"{leader.process.name} is cut off")
-            self.cluster.ledger.struck()
+            self.cluster.ledger.record_fault()
             self.cluster.ledger.isolate(name)
             self.cluster.later(to_seconds(duration), self._heal, name)
 
     def _heal(self, name: str) -> None:
         self.tell(f"{name} is back")
-        self.cluster.ledger.struck()
+        self.cluster.ledger.record_fault()
         self.cluster.ledger.heal(name)
 
     def plan(self, faults: Mapping[str, Duration]) -> None:
@@ -155,7 +162,7 @@ class World:
         self._pending_faults.append(strike)
         self.cluster.ledger.faults_expected += 1
 
-    def _strike(self, strike: Callable[[], None]) -> None:
+    def _inject_fault(self, strike: Callable[[], None]) -> None:
         self.cluster.ledger.faults_expected -= 1
         strike()
 
@@ -176,11 +183,13 @@ class World:
             self.tell(f"{past.name} {past.id} {past.status}{why}")
         if ended := len(effects.jobs_finished):
             launched = sum(bool(past.schedule_id) for past in self.jobs[-ended:])
-            self.pace.look(self.jobs, launched)
+            self.pace.check(self.jobs, launched)
         if effects.jobs_assigned and self._pending_faults:
             for strike in self._pending_faults:
                 self.cluster.later(
-                    self._rng.uniform(0, self._rng.choice(STRIKE_S)), self._strike, strike
+                    self._rng.uniform(0, self._rng.choice(FAULT_DELAYS_S)),
+                    self._inject_fault,
+                    strike,
                 )
             self._pending_faults.clear()
 
@@ -232,11 +241,11 @@ async def simulate(
         cluster = world.cluster = Cluster(
             app, loop, clock, world._rng, Path(folder), counts, world.tell, world.observe
         )
-        stalls = Stalls(loop, cluster.turns, task)
-        world.pace = Pace(loop, jobs_max, stalls.stop)
+        stalls = StallDetector(loop, cluster.turns, task)
+        world.pace = LaunchRateGuard(loop, jobs_max, stalls.stop)
         stalls.begin()
         stack.callback(stalls.end)
-        stack.enter_context(surroundings(clock, cluster.turns, seed))
+        stack.enter_context(simulated_environment(clock, cluster.turns, seed))
         stack.callback(cluster.close)
         stack.callback(app.use_nodes, app.nodes)
         app.use_nodes(cluster.urls)
@@ -261,7 +270,7 @@ async def simulate(
                     await app.client.close()
 
 
-class Pace:
+class LaunchRateGuard:
     """Stops a simulation early if it would take hours of real time. It extrapolates how many
     jobs schedules will launch, and enforces `jobs_max`."""
 
@@ -276,7 +285,7 @@ class Pace:
         """Starts measuring a run of this many simulated seconds."""
         self._seen, self._begun_s, self._left_s = 0, self._loop.time(), seconds
 
-    def look(self, jobs: Sequence[PastJob], launched: int) -> None:
+    def check(self, jobs: Sequence[PastJob], launched: int) -> None:
         """Checks the limit. `jobs` are all finished jobs, and `launched` counts the scheduled jobs
         that have just finished."""
         if len(jobs) > self._jobs_max:

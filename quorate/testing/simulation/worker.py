@@ -17,9 +17,9 @@ from ...executors.simulate import Simulate
 from ...executors.thread_function import ThreadFunction
 from ...worker import Worker
 from ...worker.runner import Runner
-from .deterministic_threads import SteppedThreads, Turns
+from .deterministic_threads import SteppedThreads, ThreadScheduler
 from .patch_running_loop import NEVER, SimulatedLoop
-from .process_task_tracking import LIVES
+from .process_task_tracking import SEES_SKIPPED_TIME
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -45,14 +45,14 @@ class SimulatedRunner(Runner):
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
-        self._variables.run(LIVES.set, True)
+        self._variables.run(SEES_SKIPPED_TIME.set, True)
 
     def _queue_up(self, *parts: Any, **more: Any) -> None:
-        token = LIVES.set(True)
+        token = SEES_SKIPPED_TIME.set(True)
         try:
             super()._queue_up(*parts, **more)
         finally:
-            LIVES.reset(token)
+            SEES_SKIPPED_TIME.reset(token)
 
     def _sweep(self) -> None:
         now = lived_s(self._loop)
@@ -81,7 +81,9 @@ class SimulatedWorker(Worker):
     _reports_usage = False  # Real measurements would make a simulation nondeterministic.
     runner: SimulatedRunner | None
 
-    def __init__(self, app: Scheduler, process: Process, turns: Turns, slots: int) -> None:
+    def __init__(
+        self, app: Scheduler, process: Process, turns: ThreadScheduler, slots: int
+    ) -> None:
         super().__init__(app, slots=slots, name=process.name, grace=0)
         self.process = process
         self._turns = turns

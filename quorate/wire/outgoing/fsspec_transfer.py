@@ -8,17 +8,17 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-PIECE_BYTES = 16 << 20
-PIECES_MAX = 10_000  # S3's limit on the parts of one object.
+CHUNK_BYTES = 16 << 20
+CHUNKS_MAX = 10_000  # S3's limit on the parts of one object.
 
 
 def put_file(files: Any, path: Path, target: str) -> None:
     bounds = {}
     if "s3" in files.protocol:
-        piece_bytes = max(PIECE_BYTES, -(-path.stat().st_size // PIECES_MAX))
-        bounds = {"chunksize": piece_bytes, "max_concurrency": 2}
+        chunk_bytes = max(CHUNK_BYTES, -(-path.stat().st_size // CHUNKS_MAX))
+        bounds = {"chunksize": chunk_bytes, "max_concurrency": 2}
     elif "gs" in files.protocol:
-        bounds = {"chunksize": PIECE_BYTES}
+        bounds = {"chunksize": CHUNK_BYTES}
     files.put_file(str(path), target, **bounds)
 
 

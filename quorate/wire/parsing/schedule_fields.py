@@ -144,7 +144,7 @@ NAMES_CALENDARS: Schema = {
     ]
 }
 BESIDE = "write the anchor beside its every_seconds, inside any_of"
-SAYS_WHEN: tuple[Rule, ...] = (
+TIMING_RULES: tuple[Rule, ...] = (
     exactly_one("schedule", "every_seconds", "at", "any_of"),
     Rule(not_both("anchor", "any_of", BESIDE).broken, silent),
     OWN_ANCHOR,
@@ -160,7 +160,7 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     RULES = Rules(
         work("workflow", "template"),
         not_both("workflow", "template"),
-        *SAYS_WHEN,
+        *TIMING_RULES,
         needs("note", "paused", "`note` says why the schedule is paused: give paused, too"),
     )
 

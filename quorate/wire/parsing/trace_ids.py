@@ -41,11 +41,11 @@ def traceparent(seed: str, job_id: int, attempt: int, below: int = ALL) -> str:
 TRACES, PART = "traces", "traces_below"
 
 
-def said(seed: str, below: int) -> list[str]:
+def to_capabilities(seed: str, below: int) -> list[str]:
     return [f"{TRACES}={seed}", f"{PART}={below}"]
 
 
-def told(speaks: Iterable[str]) -> tuple[str, int]:
+def from_capabilities(speaks: Iterable[str]) -> tuple[str, int]:
     """Parses the seed and threshold from a node's capabilities. The seed is empty without
     tracing."""
     values = dict(each.split("=", 1) for each in speaks if "=" in each)

@@ -127,7 +127,7 @@ class Embedded:
     def __exit__(self, *reason: object) -> None:
         self.stop()
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def _open(self) -> None:
         """Starts or joins the node, and starts the worker. Raises NodeStartError or

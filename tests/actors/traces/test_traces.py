@@ -93,12 +93,15 @@ async def test_a_job_is_a_trace_that_spans_of_its_task_join(
 
 
 def test_services_behind_record_the_jobs_that_the_cluster_records() -> None:
-    seed, below = traces.told(["columns", *traces.said("ab", round(0.01 * traces.ALL))])
+    seed, below = traces.from_capabilities(
+        ["columns", *traces.to_capabilities("ab", round(0.01 * traces.ALL))]
+    )
     flags = [traces.traceparent(seed, job_id, 1, below)[-2:] for job_id in range(10_000)]
     assert seed == "ab"
     assert 50 < flags.count("01") < 200
-    assert traces.told(["traces=ab"]) == ("ab", traces.ALL)  # a node that tells no part sends all
-    assert traces.told(["columns"])[0] == ""
+    # A node that reports no threshold sends all traces.
+    assert traces.from_capabilities(["traces=ab"]) == ("ab", traces.ALL)
+    assert traces.from_capabilities(["columns"])[0] == ""
 
 
 class Scripted:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 
-from quorate.contrib.engines.base import Ended, EngineAway, Line
+from quorate.contrib.engines.base import Ended, EngineUnavailable, Line
 
 
 class Work:
@@ -42,7 +42,7 @@ class EngineInMemory:
     def _answer(self) -> None:
         if self.failing:
             self.failing -= 1
-            raise EngineAway("the engine restarts")
+            raise EngineUnavailable("the engine restarts")
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
         self._answer()

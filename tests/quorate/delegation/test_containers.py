@@ -245,7 +245,7 @@ async def test_temporary_errors_and_an_upgrade_of_the_engine_do_not_fail_the_job
 async def test_an_unreadable_log_is_not_an_empty_log(
     docker: DockerServer, tools: Tools, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    monkeypatch.setattr(base, "AWAY_SECONDS", 0.02)
+    monkeypatch.setattr(base, "UNAVAILABLE_SECONDS", 0.02)
     monkeypatch.setattr(base, "STEADY_SECONDS", -1)  # The running container is never deferred.
     docker.faults["logs"] = [500] * 100_000 if fault == "status" else []
     job = await begin(tools)

@@ -84,7 +84,7 @@ async def test_a_program_is_followed_by_whoever_is_there(cluster: Any, tmp_path:
 async def test_a_program_that_takes_a_while_is_not_taken_for_an_engine_that_is_away(
     cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(base, "AWAY_SECONDS", -1)
+    monkeypatch.setattr(base, "UNAVAILABLE_SECONDS", -1)
     stub, path = ContextStub(), tmp_path / "go"
     code = HEAD + (
         "import os; print('ready')\n"

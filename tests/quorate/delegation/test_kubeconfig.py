@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 
 from quorate import QuorateError
-from quorate.contrib.engines.base import EngineAway
+from quorate.contrib.engines.base import EngineUnavailable
 from quorate.contrib.engines.kubernetes import credentials
 from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import find_access
@@ -133,7 +133,7 @@ async def test_certificates_need_no_key_identifiers_but_the_right_name(
     site.configure({"token": "ann"})
     assert await who() == "ann"
     site.configure({"token": "ann"}, **{"tls-server-name": "other.test"})
-    with pytest.raises(EngineAway, match="certificate verify failed"):
+    with pytest.raises(EngineUnavailable, match="certificate verify failed"):
         await who()
 
 
@@ -152,7 +152,7 @@ async def test_a_plugin_is_run_again_when_its_credentials_expire_or_are_rejected
             )
             if name != "revoked":
                 assert (await api.call("GET", "/")).body == name
-        with pytest.raises(EngineAway, match="401"):
+        with pytest.raises(EngineUnavailable, match="401"):
             await api.call("GET", "/")
         site.plugin_prints(token="eve", expirationTimestamp="2101-01-01T00:00:00Z")
         assert (await api.call("GET", "/")).body == "eve"
@@ -165,7 +165,7 @@ async def test_a_plugin_is_run_again_when_its_credentials_expire_or_are_rejected
 async def test_a_plugin_without_credentials_is_named(site: Site) -> None:
     site.configure({"exec": PLUGIN})
     site.plugin_prints()
-    with pytest.raises(EngineAway, match="plugin did not print an ExecCredential"):
+    with pytest.raises(EngineUnavailable, match="plugin did not print an ExecCredential"):
         await who()
 
 

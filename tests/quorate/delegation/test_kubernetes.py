@@ -301,7 +301,7 @@ async def test_a_log_that_is_unavailable_for_a_while_is_requested_again(rig: Rig
 async def test_a_log_that_stays_unreadable_fails_the_job(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, fault: tuple[int, str]
 ) -> None:
-    monkeypatch.setattr(base, "AWAY_SECONDS", 0.02)
+    monkeypatch.setattr(base, "UNAVAILABLE_SECONDS", 0.02)
     rig.server.log_faults = [fault] * 100_000
     with pytest.raises(base.WorkFailed, match=f"its log cannot be read.*{fault[1]}"):
         await rig.run(ContextStub(), HEAD + "job.result(7)")

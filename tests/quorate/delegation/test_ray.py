@@ -97,7 +97,7 @@ async def test_a_log_socket_that_closes_early_loses_no_result(
     monkeypatch.setenv("RAY_AUTH_TOKEN", RAY_TOKEN)
     monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
     assert await RayServer(log_errors=3).run() == 7
-    monkeypatch.setattr(base, "AWAY_SECONDS", -1)
+    monkeypatch.setattr(base, "UNAVAILABLE_SECONDS", -1)
     with pytest.raises(base.WorkFailed, match=r"its log cannot be read.*the agent is down"):
         await RayServer(log_errors=3).run()
 

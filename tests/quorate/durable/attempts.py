@@ -61,7 +61,7 @@ class Attempts:
         executors = executors_for(app.tasks.values(), Tools(slots))
         self.runner = Runner(executors, self.outbox, slots)
         self.runner.steps = self  # type: ignore[assignment]
-        self.runner.send_piece = lambda *_: DONE  # type: ignore[method-assign]
+        self.runner.send_chunk = lambda *_: DONE  # type: ignore[method-assign]
         self.said: list[tuple[str, Any] | None] = []
         self.logs: list[str | None] = []
         self._max_retries = max_retries

@@ -27,9 +27,9 @@ async def test_what_is_read_after_a_long_silence_proves_nothing() -> None:
     assert cluster.link.store_of((1, 1)).is_held()  # nothing was said yet of any time to live
     hold.confirmed(now(), ttl_seconds=100)
     store = cluster.link.store_of((1, 1))
-    hold.heard(now() + 49)
+    hold.note_frame(now() + 49)
     assert store.is_held()
-    hold.heard(now() + 110)
+    hold.note_frame(now() + 110)
     later = cluster.link.store_of((2, 1))  # its job may have been sent before the silence
     assert not store.is_held() and not later.is_held()
     hold.confirmed(now(), ttl_seconds=100)

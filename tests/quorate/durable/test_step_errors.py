@@ -276,13 +276,13 @@ def test_except_finds_the_base_class_of_a_class_that_is_not_imported() -> None:
         stored = raised.encode_error(kind(111, "refused"), "charge")
     finally:
         del sys.modules[module.__name__]
-    error = raised.made_again(stored)
+    error = raised.restore_error(stored)
     assert isinstance(error, ConnectionError) and isinstance(error, raised.StepFailed)
     assert (error.errno, error.error_type) == (111, "Late")
 
 
 def test_errors_that_earlier_releases_saved_still_load() -> None:
-    error: Any = raised.made_again(
+    error: Any = raised.restore_error(
         b'{"type":"FileNotFoundError","message":"[Errno 2] No such file: \'/x\'",'
         b'"place":"builtins:FileNotFoundError","arguments":[2,"No such file","/x"],'
         b'"attributes":{"data":{"$":"set","v":[]}},"notes":["n"],'

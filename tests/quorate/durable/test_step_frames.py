@@ -55,13 +55,13 @@ async def test_all_that_has_ended_shares_a_frame_and_each_function_has_one_at_a_
         other.send_move(said("f")),
     ]
     assert cluster.frames() == []
-    assert cluster.outbox.is_owed
+    assert cluster.outbox.has_unacknowledged
     cluster.outbox.take(Saved(1, [1, 2, 1]))
     assert cluster.frames() == [[(1, 3, "d")]]  # a sleep goes by a request, and what is behind it
     cluster.outbox.take(Saved(2, [3]))
     assert [answer.number for answer in await asyncio.gather(*answers)] == [1, 2, 1, 3, 0, 0]
     assert cluster.heard == [[("2", 2, "e"), ("2", 3, "f")]]
-    assert not cluster.outbox.is_owed
+    assert not cluster.outbox.has_unacknowledged
 
 
 async def test_what_is_not_saved_is_asked_for_with_its_number() -> None:
@@ -105,7 +105,7 @@ async def test_who_begins_asks_by_a_frame_and_else_by_a_request() -> None:
         await asyncio.sleep(0)
         (frame,) = cluster.outbox.frames(lambda: 1)
         assert msgspec.msgpack.decode(frame) == ["begin", 1, [[0, 1], [1, 1], [2, 1]]]
-        assert cluster.outbox.is_owed
+        assert cluster.outbox.has_unacknowledged
         if answers is None:
             cluster.outbox.close()
         else:
@@ -115,7 +115,7 @@ async def test_who_begins_asks_by_a_frame_and_else_by_a_request() -> None:
     assert await begin(answers=Begun(1, [5, 0, 7], [False] * 3)) == [True, False, True]
     assert await begin(answers=None) == [False] * 3
     assert (await stores[0].read(0)).created_at is None
-    assert not cluster.outbox.is_owed
+    assert not cluster.outbox.has_unacknowledged
 
 
 async def test_a_frame_does_not_overtake_a_request_of_the_same_function() -> None:

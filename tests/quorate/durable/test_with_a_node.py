@@ -40,7 +40,7 @@ print(sorted(name for name in sys.modules if name.startswith("quorate.applicatio
 async def test_functions_leave_a_worker_that_stops_and_a_full_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(function_port, "WAITING_MAX", function_port.CROWD + 10)
+    monkeypatch.setattr(function_port, "WAITING_MAX", function_port.MANY_WAITING_JOBS + 10)
     app = Scheduler()
     entered: list[tuple[str, str]] = []
 

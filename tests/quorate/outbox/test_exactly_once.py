@@ -74,7 +74,7 @@ async def test_a_relay_may_be_killed_at_any_step(served: Any, monkeypatch: Any) 
 
 async def test_relays_may_rob_each_other(served: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)
-    monkeypatch.setattr(relay, "LOOK_EVERY_SECONDS", 0.01)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 0.01)
     served.write(range(100))
     one, other = Relay(served.address, served.app), Relay(served.address, served.app)
     one.rows_max = other.rows_max = 7

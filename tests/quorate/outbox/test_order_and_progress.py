@@ -196,7 +196,7 @@ async def test_keys_keep_their_order_among_relays_that_are_slow_and_lose_answers
 
     monkeypatch.setattr(Transport, "request", unreliably)
     monkeypatch.setattr(claims, "CLAIM_SECONDS", 0.01)  # relays take over each other's batches
-    monkeypatch.setattr(relay, "LOOK_EVERY_SECONDS", 0.03)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 0.03)
     monkeypatch.setattr(relay, "TROUBLE_PAUSE_MIN_SECONDS", 0.01)
     monkeypatch.setattr(claims, "LANES_BY_INDEX", 1)
     async with relays(shop, 3, rows_max=7):
@@ -352,7 +352,7 @@ async def test_a_batch_that_stays_locked_does_not_stop_its_relay(
     shop, hand_over = any_shop, relay.hand_over
     monkeypatch.setattr(relay_connection, "LOCK_SECONDS", 0.1)
     monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)
-    monkeypatch.setattr(relay, "LOOK_EVERY_SECONDS", 0.02)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 0.02)
     frozen = shop.connect()
 
     async def lock_once(*arguments: Any) -> Outcome:

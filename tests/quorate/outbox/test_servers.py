@@ -117,7 +117,7 @@ async def test_relays_rob_each_other_while_others_write(
     database: Database, app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(claims, "CLAIM_SECONDS", 0)
-    monkeypatch.setattr(relay, "LOOK_EVERY_SECONDS", 0.01)
+    monkeypatch.setattr(relay, "POLL_SECONDS", 0.01)
     relays = [Relay(database.url, app) for _ in range(3)]
 
     def write(first: int) -> None:

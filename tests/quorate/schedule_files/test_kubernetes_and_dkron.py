@@ -15,7 +15,7 @@ from quorate.contrib.engines.kubernetes.credentials import Access
 from quorate.contrib.engines.kubernetes.engine import KubernetesEngine
 from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, manifest_of
 from quorate.contrib.importers import dkron, go_cron, kubernetes
-from quorate.contrib.importers.import_plan import CannotCarry, Entry, Planned, Refused
+from quorate.contrib.importers.import_plan import Entry, Planned, Refused, UnsupportedEntry
 from quorate.contrib.importers.yaml_documents import Document, json_documents, yaml_documents
 from quorate.testing import ContextStub
 
@@ -329,7 +329,7 @@ def test_days_combine_as_in_robfig_cron(theirs: str, ours: str) -> None:
 
 @pytest.mark.parametrize("text", ["0 22-2 * * *", "0 3 L * *", "H 3 * * *", "*/0 * * * *", "@x"])
 def test_what_robfig_cron_rejects_is_refused(text: str) -> None:
-    with pytest.raises(CannotCarry):
+    with pytest.raises(UnsupportedEntry):
         go_cron.timing(text, "UTC")
 
 

@@ -30,7 +30,12 @@ from cluster.api.http.request_body_decoding import (
 from cluster.api.jobs.many.homogeneous_batch import CompactBatch
 from cluster.api.msgpack_to_json import to_json
 from cluster.machine.base.yielding_generators import Steps
-from quorate.wire.bulk_operations import ALIKE_BYTES_MAX, COMMON_BYTES_MAX, SENT_ALIKE, BatchRequest
+from quorate.wire.bulk_operations import (
+    COMMON_BYTES_MAX,
+    COMPACT_BATCH_BYTES_MAX,
+    COMPACT_BATCH_PREFIX,
+    BatchRequest,
+)
 from quorate.wire.jobs import JobRequest
 
 BATCH_JOBS_MAX = 10_000
@@ -140,7 +145,7 @@ def decode_batch(
     else:
         raw = as_utf8(raw, content_type)
         yield
-        if raw.startswith(SENT_ALIKE):
+        if raw.startswith(COMPACT_BATCH_PREFIX):
             return _decode_homogeneous(raw), ""
         if _are_lines(raw, media, job_bytes_max):
             return (yield from _lines(raw, job_bytes_max)), ""
@@ -156,7 +161,7 @@ def decode_batch(
 
 
 def _decode_homogeneous(raw: bytes) -> CompactBatch:
-    if len(raw) > ALIKE_BYTES_MAX:
+    if len(raw) > COMPACT_BATCH_BYTES_MAX:
         raise ProblemError(
             "validation",
             f"these jobs have {len(raw)} bytes, which is too much for the compact batch format: "

@@ -47,7 +47,7 @@ from cluster.machine.feature_level_support import BILLS
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobFilter
 from quorate.wire.bulk_operations import (
-    TAKES_ALIKE,
+    TAKES_COMPACT_BATCH,
     TAKES_HEADER,
     BatchAnswer,
     BatchError,
@@ -139,7 +139,7 @@ def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, st
     offers_compact = (
         result.count > 1 and level >= BILLS
     )  # The compact form does not help single jobs.
-    headers = {TAKES_HEADER: TAKES_ALIKE} if offers_compact else {}
+    headers = {TAKES_HEADER: TAKES_COMPACT_BATCH} if offers_compact else {}
     if result.replayed:
         headers.update(REPLAYED)
     if not minimal:

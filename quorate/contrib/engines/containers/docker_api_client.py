@@ -17,7 +17,7 @@ import aiohttp
 import msgspec
 
 from ....errors import QuorateError
-from ..base import EngineAway
+from ..base import EngineUnavailable
 from ..shared_http_client import TEMPORARY, Reply, reply_of, tls_context, wait_as_asked
 
 logger = logging.getLogger("quorate.worker")
@@ -82,12 +82,12 @@ class EngineApi:
             reply = await self.call("GET", "/info", seconds=seconds)
             info = reply.body
             if not reply.is_ok:
-                raise EngineAway(
+                raise EngineUnavailable(
                     f"The container engine at {self.address} answered {reply.status}: "
                     f"{reply.message[:500]}"
                 )
             if not isinstance(info, dict):
-                raise EngineAway(
+                raise EngineUnavailable(
                     f"The server at {self.address} does not answer like Docker or Podman. Check "
                     "DOCKER_HOST."
                 )
@@ -105,7 +105,7 @@ class EngineApi:
         headers: Mapping[str, str] | None = None,
         query: Mapping[str, str | int] | None = None,
     ) -> Reply:
-        """Raises EngineAway if the request fails or the response is a temporary error."""
+        """Raises EngineUnavailable if the request fails or the response is a temporary error."""
         async with self.open(
             method, path, body, seconds=seconds, headers=headers, query=query
         ) as answer:
@@ -122,7 +122,7 @@ class EngineApi:
         headers: Mapping[str, str] | None = None,
         query: Mapping[str, str | int] | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Opens a streaming response. Raises EngineAway as `call` does."""
+        """Opens a streaming response. Raises EngineUnavailable as `call` does."""
         timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
         try:
             version = self._version or await self._negotiate(seconds or ANSWER_SECONDS)
@@ -142,7 +142,7 @@ class EngineApi:
                 why = "the request timed out"
             elif isinstance(error, aiohttp.ClientPayloadError):
                 why = "the connection broke"
-            raise EngineAway(
+            raise EngineUnavailable(
                 f"Cannot reach the container engine at {self.address}: {why}"
             ) from error
 
@@ -163,13 +163,13 @@ class EngineApi:
         message = (await reply_of(answer)).message[:500]
         if answer.status != 400:
             await wait_as_asked(answer)
-            raise EngineAway(
+            raise EngineUnavailable(
                 f"The container engine at {self.address} answered {answer.status}: {message}"
             )
         if message.startswith("client version"):  # The engine may just have been upgraded.
             self._version = self._pinned
             advice = " Change or unset DOCKER_API_VERSION." if self._pinned else ""
-            raise EngineAway(
+            raise EngineUnavailable(
                 f"The container engine at {self.address} rejected the API version: "
                 f"{message}{advice}"
             )
@@ -201,7 +201,7 @@ async def require_engine() -> None:
     api = EngineApi()
     try:
         await api.where(CONNECT_SECONDS)
-    except EngineAway as error:
+    except EngineUnavailable as error:
         if not isinstance(error.__cause__, TimeoutError):
             raise QuorateError(f"Container jobs need Docker or Podman. {error}") from None
         logger.warning(

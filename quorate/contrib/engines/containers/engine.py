@@ -17,7 +17,7 @@ import msgspec
 from aiohttp import ClientResponse
 
 from ....executors import ContainerRules
-from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
+from ..base import Ended, EngineRefused, EngineUnavailable, Line, LogUnreadable, WorkFailed
 from ..shared_http_client import Reply, reply_of, retrying_server_errors
 from .docker_api_client import ANSWER_SECONDS, EngineApi
 from .logs import LogReader
@@ -99,7 +99,7 @@ class ContainerEngine:
             )
         if not reply.is_ok:
             if await self._state(name) is not None:  # An earlier request has created it.
-                raise EngineAway(
+                raise EngineUnavailable(
                     f"The container engine is already creating the container {name}, after an "
                     "earlier request."
                 )
@@ -108,7 +108,7 @@ class ContainerEngine:
     async def _post(self, path: str, body: Any = None, **query: str) -> Reply:
         request = partial(self._api.call, "POST", path, body, seconds=None, query=query)
         return await retrying_server_errors(
-            request, lambda reply: _says(reply.message, (*WRONG, *INITS))
+            request, lambda reply: _contains_any(reply.message, (*WRONG, *INITS))
         )
 
     async def _try_create(self, name: str, body: dict[str, Any]) -> Reply:
@@ -149,7 +149,7 @@ class ContainerEngine:
         ) as answer:
             error = await _pull_error(answer)
         if error:
-            kind = EngineRefused if _says(error, UNKNOWN) and not note else WorkFailed
+            kind = EngineRefused if _contains_any(error, UNKNOWN) and not note else WorkFailed
             raise kind(f"The image {self._asked.image} could not be pulled: {error}{note}")
 
     # -- follow ----------------------------------------------------------------------------------
@@ -166,7 +166,7 @@ class ContainerEngine:
             try:
                 async for line in self._read(name, reader, follow=False):
                     yield line
-            except EngineAway as error:
+            except EngineUnavailable as error:
                 raise LogUnreadable(str(error)) from error
         for line in reader.rest():
             yield line
@@ -179,7 +179,7 @@ class ContainerEngine:
         async with self._api.open("GET", path, query=query, seconds=seconds) as answer:
             if answer.status != 200:
                 why = _brief(await reply_of(answer))
-                raise EngineAway(
+                raise EngineUnavailable(
                     f"The container engine answered {answer.status} for the container's log: {why}"
                 )
             async for line in reader.lines(answer.content):
@@ -190,7 +190,7 @@ class ContainerEngine:
         if state is None:
             return Ended(1, "The container was removed outside Quorate")
         if _is_running(state):
-            raise EngineAway(
+            raise EngineUnavailable(
                 f"The container {name} was started again after its log had ended, so the worker "
                 "follows it again."
             )
@@ -209,7 +209,7 @@ class ContainerEngine:
         if reply.status == 404:
             return None
         if not reply.is_ok or not isinstance(reply.body, dict):
-            raise EngineAway(
+            raise EngineUnavailable(
                 f"Docker or Podman could not inspect the container {name}: {_brief(reply)}"
             )
         state: dict[str, Any] = reply.body["State"]
@@ -235,7 +235,9 @@ async def remove(api: EngineApi, name: str) -> None:
     query = {"force": 1, "v": 1}
     reply = await api.call("DELETE", f"/containers/{name}", query=query, seconds=REMOVE_SECONDS)
     if not reply.is_ok and reply.status not in (404, 409):
-        raise EngineAway(f"Docker or Podman could not remove the container {name}: {_brief(reply)}")
+        raise EngineUnavailable(
+            f"Docker or Podman could not remove the container {name}: {_brief(reply)}"
+        )
 
 
 async def names_of_all(api: EngineApi) -> list[str]:
@@ -243,7 +245,7 @@ async def names_of_all(api: EngineApi) -> list[str]:
     query: dict[str, str | int] = {"all": 1, "filters": json.dumps({"label": ["quorate.job"]})}
     reply = await api.call("GET", "/containers/json", query=query)
     if not reply.is_ok:
-        raise EngineAway(f"Docker or Podman could not list its containers: {_brief(reply)}")
+        raise EngineUnavailable(f"Docker or Podman could not list its containers: {_brief(reply)}")
     return [name.removeprefix("/") for each in reply.body for name in each["Names"]]
 
 
@@ -255,13 +257,13 @@ def _brief(reply: Reply) -> str:
     return reply.message[:500]
 
 
-def _says(message: str, texts: Iterable[str]) -> bool:
+def _contains_any(message: str, texts: Iterable[str]) -> bool:
     return any(each in message.lower() for each in texts)
 
 
 def _refusal(message: str, reply: Reply) -> Exception:
     """Docker reports a permanent error by its status. Podman answers 500 to every error."""
-    is_final = reply.status < 500 or _says(reply.message, WRONG)
+    is_final = reply.status < 500 or _contains_any(reply.message, WRONG)
     return (EngineRefused if is_final else WorkFailed)(message)
 
 
@@ -275,7 +277,9 @@ async def _pull_error(answer: ClientResponse) -> str:
     try:
         event = msgspec.json.decode(last, type=dict[str, Any]) if last else {}
     except msgspec.DecodeError:
-        raise EngineAway("The container engine's response to an image pull was cut off.") from None
+        raise EngineUnavailable(
+            "The container engine's response to an image pull was cut off."
+        ) from None
     return str(event.get("error") or (event.get("errorDetail") or {}).get("message") or "")[:500]
 
 

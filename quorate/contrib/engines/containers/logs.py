@@ -15,7 +15,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Protocol
 
-from ..base import EngineAway, Line
+from ..base import EngineUnavailable, Line
 
 HEAD_BYTES = 8  # The stream, three zeros, and the length of the frame.
 STDERR, ENGINE_ERROR = 2, 3
@@ -93,7 +93,8 @@ class LogReader:
         return Place(self._after).since
 
     async def lines(self, body: Readable) -> AsyncIterator[Line]:
-        """Yields the new lines of a response. Raises EngineAway if the response is damaged."""
+        """Yields the new lines of a response. Raises EngineUnavailable if the response is
+        damaged."""
         place = Place(self._after)
         while True:
             head = b""
@@ -102,12 +103,12 @@ class LogReader:
                 frame = await body.readexactly(int.from_bytes(head[4:]))
             except IncompleteReadError as error:
                 if head or error.partial:
-                    raise EngineAway(
+                    raise EngineUnavailable(
                         "The container's log stream was cut off in the middle of a frame."
                     ) from None
                 return
             if head[0] == ENGINE_ERROR:
-                raise EngineAway(frame.decode(errors="replace").strip()[:500])
+                raise EngineUnavailable(frame.decode(errors="replace").strip()[:500])
             time, start = timed(frame)
             if not time or not place.pass_frame(time):
                 continue

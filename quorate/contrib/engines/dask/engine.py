@@ -13,14 +13,14 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ....errors import QuorateError
-from ..base import Ended, EngineAway, Line, restart_notice
+from ..base import Ended, EngineUnavailable, Line, restart_notice
 from . import remote_code
 from .task_payload import DaskPayload
 
 CONNECT_SECONDS = 10.0
 ANSWER_SECONDS = 30.0
 END_SECONDS = 10.0  # How long to wait beyond the grace period.
-LOOK_SECONDS = 1.0  # The polling interval until the subscription has delivered a line.
+POLL_SECONDS = 1.0  # The polling interval until the subscription has delivered a line.
 
 T = TypeVar("T")
 
@@ -44,10 +44,10 @@ class DaskCluster:
         self._lock = asyncio.Lock()
 
     async def client(self) -> Any:
-        """Returns a connected client, or raises EngineAway."""
+        """Returns a connected client, or raises EngineUnavailable."""
         async with self._lock:
             if self._is_closed:
-                raise EngineAway("The worker is stopping, so it does not connect to Dask.")
+                raise EngineUnavailable("The worker is stopping, so it does not connect to Dask.")
             if self._client is not None and self._client.status != "running":
                 await self._hang_up()
             if self._client is None:
@@ -60,18 +60,21 @@ class DaskCluster:
             return self._client
 
     async def asked(self, call: Awaitable[T], seconds: float = ANSWER_SECONDS) -> T:
-        """Awaits a call of the client. Raises EngineAway if the scheduler does not answer."""
+        """Awaits a call of the client. Raises EngineUnavailable if the scheduler does not
+        answer."""
         try:
             async with asyncio.timeout(seconds):
                 return await call
         except (OSError, TimeoutError) as error:  # Dask's connection errors are OSErrors.
             messages = str(error) or type(error).__name__
-            raise EngineAway(f"Cannot reach Dask at {self.address}: {messages}") from error
+            raise EngineUnavailable(f"Cannot reach Dask at {self.address}: {messages}") from error
         except (CancelledError, RuntimeError) as error:
             # Dask raises these for the futures and calls of a client that has lost its connection.
             if isinstance(error, RuntimeError) and self._is_connected():
                 raise
-            raise EngineAway(f"The connection to Dask at {self.address} was lost.") from error
+            raise EngineUnavailable(
+                f"The connection to Dask at {self.address} was lost."
+            ) from error
 
     def _is_connected(self) -> bool:
         return self._client is not None and self._client.status == "running"
@@ -140,7 +143,7 @@ class DaskEngine:
                 if is_heard:
                     break
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_SECONDS):
+                    async with asyncio.timeout(POLL_SECONDS):
                         event = await news.get()
                     is_heard = event is None or log.is_unread(event)
             while event is not None and (event := await news.get()) is not None:
@@ -159,7 +162,7 @@ class DaskEngine:
             return Ended(1, "The Dask task was deleted, or Dask's scheduler was restarted")
         # A lost connection cancels the client's futures, but the published task continues.
         if future.status in ("pending", "lost") or _is_disconnected(future):
-            raise EngineAway(
+            raise EngineUnavailable(
                 f"The Dask task {name} has not ended, or its connection was lost. The worker "
                 "keeps waiting for it."
             )

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from ....executors import GetContext, Tools, read_payload
-from ..base import patiently
+from ..base import retry_while_unavailable
 from ..containers.engine import ContainerEngine, names_of_all, remove
 from ..containers.task_payload import ContainerPayload, check_allowed
 from .base import Delegated
@@ -42,7 +42,7 @@ class ContainerJob(Delegated):
             context.progress(message=text)
 
         try:
-            where = await patiently(api.where)
+            where = await retry_while_unavailable(api.where)
         except asyncio.CancelledError:
             raise asyncio.CancelledError from None  # The traceback would tell the user nothing.
         engine = ContainerEngine(api, where, asked, rules, report_progress)

@@ -9,7 +9,15 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from ....errors import RetryLater
-from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed, restart_notice
+from ..base import (
+    Ended,
+    EngineRefused,
+    EngineUnavailable,
+    Line,
+    LogUnreadable,
+    WorkFailed,
+    restart_notice,
+)
 from ..containers.logs import Place, timed
 from ..shared_http_client import Query, Reply
 from .api import KubernetesApi
@@ -51,7 +59,7 @@ class KubernetesEngine:
         self._api = api
         self._asked = asked
         self._notify = notify
-        self._told = ""
+        self._logged_status = ""
         self._given_up: Ended | None = None
         self._pod: PodState | None = None  # The pod that `lines` has followed to its end.
         self._pod_id = ""  # The random suffix of the name of the pod that was followed last.
@@ -103,9 +111,9 @@ class KubernetesEngine:
             async with asyncio.timeout(None) as limit, aclosing(self._states(name)) as states:
                 async for pod in states:
                     if pod.has_begun or pod.ended is not None:
-                        self._say("")
+                        self._log_status("")
                         return pod
-                    self._say(pod.waits_for)
+                    self._log_status(pod.waits_for)
                     if pod.is_hopeless:
                         self._given_up = Ended(1, pod.waits_for, retry=False)
                         return None
@@ -114,12 +122,14 @@ class KubernetesEngine:
                     elif limit.when() is None:
                         limit.reschedule(loop.time() + seconds)
         except TimeoutError:
-            self._given_up = Ended(1, f"The pod did not start within {seconds:g} s. {self._told}")
+            self._given_up = Ended(
+                1, f"The pod did not start within {seconds:g} s. {self._logged_status}"
+            )
         return None
 
-    def _say(self, text: str) -> None:
-        if text != self._told:
-            self._told = text
+    def _log_status(self, text: str) -> None:
+        if text != self._logged_status:
+            self._logged_status = text
             self._notify(text)
 
     async def _states(self, name: str) -> AsyncGenerator[PodState]:
@@ -177,14 +187,14 @@ class KubernetesEngine:
                         error = "" if time else text[:300].decode(errors="replace")
                         if time and place.pass_frame(time):
                             yield text[start:].decode(errors="replace"), str(place)
-        except EngineAway as failure:
+        except EngineUnavailable as failure:
             if pod.ended is None:
                 raise
             error = str(failure)
         if error and pod.ended is not None:
             raise LogUnreadable(error)
         if error:
-            self._say(f"The pod is running, but its log cannot be read: {error}")
+            self._log_status(f"The pod is running, but its log cannot be read: {error}")
 
     async def ended(self, name: str) -> Ended:
         """A pod that was preempted or deleted is replaced without using a retry of the job."""
@@ -201,7 +211,7 @@ class KubernetesEngine:
             return Ended(1, "The Kubernetes Job was deleted outside Quorate")
         end = _end_of(job)
         if end is None:
-            raise EngineAway(
+            raise EngineUnavailable(
                 f"The Kubernetes Job {name} has not ended yet, so the worker keeps waiting for it."
             )
         if end["type"] == "Complete":
@@ -281,7 +291,7 @@ def _pods_of(job: Mapping[str, Any]) -> Query:
 def _good(reply: Reply) -> Any:
     """Treats every error as temporary. Even a missing permission may be granted again."""
     if not reply.is_ok:
-        raise EngineAway(f"Kubernetes answered {reply.status}: {reply.message}")
+        raise EngineUnavailable(f"Kubernetes answered {reply.status}: {reply.message}")
     return reply.body
 
 
@@ -315,7 +325,7 @@ def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
         pod["metadata"]["name"],
         "running" in state or "terminated" in state,
         _wait(waiting, conditions.get("PodScheduled", {})),
-        _is_hopeless(waiting),
+        _is_permanent_failure(waiting),
         ended,
         is_disrupted,
     )
@@ -330,7 +340,7 @@ def _wait(waiting: Mapping[str, Any], scheduled: Mapping[str, Any]) -> str:
     return f"The pod cannot start: {reason}: {waiting.get('message', '')}".rstrip(": ")
 
 
-def _is_hopeless(waiting: Mapping[str, Any]) -> bool:
+def _is_permanent_failure(waiting: Mapping[str, Any]) -> bool:
     reason, message = waiting.get("reason", ""), str(waiting.get("message", "")).lower()
     is_refused = reason in PULL_FAILURE_REASONS and any(
         each in message for each in PERMANENT_PULL_ERRORS

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import aiohttp
 
-from ..base import EngineAway
+from ..base import EngineUnavailable
 from ..shared_http_client import HttpApi, Reply, reply_of
 
 JOBS = "/api/jobs/"
@@ -38,25 +38,27 @@ class RayApi(HttpApi):
 
     async def log(self, name: str) -> AsyncGenerator[str]:
         """Follows the log from its start. Ray closes the socket normally after an error too."""
-        with self.heard():
+        with self.translating_errors():
             url, headers = f"{self.url}{JOBS}{name}/logs/tail", await self.headers()
             async with self.session().ws_connect(
                 url, headers=headers, heartbeat=30.0, max_msg_size=0
             ) as socket:
                 async for message in socket:
                     if message.type is aiohttp.WSMsgType.ERROR:
-                        raise EngineAway(f"The connection for a Ray log broke: {message.data}")
+                        raise EngineUnavailable(
+                            f"The connection for a Ray log broke: {message.data}"
+                        )
                     if message.type is aiohttp.WSMsgType.TEXT:
                         yield message.data
 
     async def whole_log(self, name: str, node_id: str) -> AsyncGenerator[str]:
-        """Yields the complete log of a finished program, or raises EngineAway."""
+        """Yields the complete log of a finished program, or raises EngineUnavailable."""
         async with self.open("GET", f"{JOBS}{name}/logs", seconds=LOG_SECONDS) as answer:
             reply = await reply_of(answer)
         if reply.is_ok and isinstance(reply.body, dict):
             yield reply.body["logs"]
             return
-        error = EngineAway(f"Ray answered {reply.status}: {brief(reply)}")
+        error = EngineUnavailable(f"Ray answered {reply.status}: {brief(reply)}")
         if reply.status != 500 or not node_id:
             raise error
         # The Jobs API answers 500 if a log is not UTF-8. The State API serves the raw bytes.

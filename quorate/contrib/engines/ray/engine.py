@@ -9,14 +9,14 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-from ..base import Ended, EngineAway, EngineRefused, Line, LogUnreadable, WorkFailed
+from ..base import Ended, EngineRefused, EngineUnavailable, Line, LogUnreadable, WorkFailed
 from ..shared_http_client import retrying_server_errors
 from .api import JOBS, RayApi, brief
 from .task_payload import RayPayload, submission_of
 
 logger = logging.getLogger("quorate.worker")
 
-OVER = ("SUCCEEDED", "FAILED", "STOPPED")
+FINISHED_STATES = ("SUCCEEDED", "FAILED", "STOPPED")
 TAIL_SECONDS = 1.0  # The pause before a log that ended early is requested again. It doubles.
 TAIL_SECONDS_MAX = 10.0
 STOP_SECONDS = 0.5  # The polling interval while a program stops.
@@ -52,7 +52,7 @@ class RayEngine:
         after the program has ended."""
         number, pause = int(after or 0), TAIL_SECONDS
         while (job := await seen(self._api, name)) is not None:
-            is_over, count, before = job["status"] in OVER, 0, number
+            is_over, count, before = job["status"] in FINISHED_STATES, 0, number
             node_id = job.get("driver_node_id") or ""
             pieces = self._api.whole_log(name, node_id) if is_over else self._api.log(name)
             try:
@@ -62,7 +62,7 @@ class RayEngine:
                         if count > number:
                             number = count
                             yield Line(text, str(number))
-            except EngineAway as error:
+            except EngineUnavailable as error:
                 if is_over:
                     raise LogUnreadable(str(error)) from error
                 logger.debug("Cannot follow the log of %s: %s", name, error)
@@ -71,7 +71,7 @@ class RayEngine:
                     raise LogUnreadable("Ray has deleted or truncated the job's log file.")
                 return
             job = await seen(self._api, name)
-            if job is not None and job["status"] not in OVER:
+            if job is not None and job["status"] not in FINISHED_STATES:
                 pause = TAIL_SECONDS if number > before else min(2 * pause, TAIL_SECONDS_MAX)
                 await asyncio.sleep(pause)
 
@@ -84,8 +84,8 @@ class RayEngine:
             return Ended(0)
         if status == "STOPPED":
             return Ended(1, "The Ray job was stopped outside Quorate")
-        if status not in OVER:
-            raise EngineAway(
+        if status not in FINISHED_STATES:
+            raise EngineUnavailable(
                 f"The Ray job {name} has not ended yet, so the worker keeps waiting for it."
             )
         is_program = kind == "JOB_ENTRYPOINT_COMMAND_ERROR"
@@ -117,7 +117,7 @@ async def seen(api: RayApi, name: str) -> Mapping[str, Any] | None:
     if reply.status == 404:
         return None
     if not reply.is_ok:
-        raise EngineAway(f"Ray could not report the status of {name}: {brief(reply)}")
+        raise EngineUnavailable(f"Ray could not report the status of {name}: {brief(reply)}")
     body: Mapping[str, Any] = reply.body
     return body
 
@@ -129,7 +129,7 @@ async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
     until = loop.time() + grace_seconds + STOP_SECONDS_MAX
     while loop.time() < until:
         job = await seen(api, name)
-        if job is None or job["status"] in OVER:
+        if job is None or job["status"] in FINISHED_STATES:
             return
         await asyncio.sleep(STOP_SECONDS)
 
@@ -139,16 +139,16 @@ async def remove(api: RayApi, name: str) -> None:
     job = await seen(api, name)
     if job is None:
         return
-    if job["status"] not in OVER:
+    if job["status"] not in FINISHED_STATES:
         await stop(api, name, 0)
     reply = await api.call("DELETE", JOBS + name)
     if not reply.is_ok and reply.status != 404:
-        raise EngineAway(f"Ray could not delete {name}: {brief(reply)}")
+        raise EngineUnavailable(f"Ray could not delete {name}: {brief(reply)}")
 
 
 async def names_of_all(api: RayApi) -> list[str]:
     """The names of all Ray jobs that Quorate has submitted."""
     reply = await api.call("GET", JOBS)
     if not reply.is_ok:
-        raise EngineAway(f"Ray could not list its jobs: {brief(reply)}")
+        raise EngineUnavailable(f"Ray could not list its jobs: {brief(reply)}")
     return [job["submission_id"] for job in reply.body if "quorate_job" in (job["metadata"] or {})]

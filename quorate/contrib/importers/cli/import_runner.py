@@ -20,7 +20,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ....clients.resources.locks import Lock
-from ....clients.secret import Secret
+from ....clients.secret_reference import Secret
 from ....errors import NotFound, PayloadInvalid, QuorateError, Unavailable, ValidationError
 from ....extend import UsageError, check_schedule_request, complain, encode_payload
 from ....wire.parsing.job_fields import LABEL_CHARACTERS_MAX
@@ -158,7 +158,7 @@ async def _plan(
     unread = [each.name for each in entries if isinstance(each, Refused) and each.name]
     steps = matching.steps(planned, source.name, stored, unread)
     if not args.replace:
-        _require_familiar(source, steps)
+        _require_overlap(source, steps)
     if not args.run_on:
         _require_same_task(steps)
     if not args.timezone:
@@ -210,7 +210,7 @@ def _require_once(
     )
 
 
-def _require_familiar(source: Source, steps: Sequence[Step]) -> None:
+def _require_overlap(source: Source, steps: Sequence[Step]) -> None:
     """If no earlier entry is left, the user may have named the wrong file. Raises UsageError."""
     ran = [step for step in steps if step.before and not step.before.paused]
     left = [step for step in ran if step.does == "pause"]
