@@ -1,5 +1,10 @@
-"""Stand-ins for kombu's `Queue` and `Exchange`, for settings that import them when kombu is not
-installed. Only the name of a queue is used."""
+"""A minimal replacement for kombu, Celery's messaging library, for projects that import it.
+
+`quorate.celery.instead` makes `kombu` an alias of this package only if the real kombu is not
+installed. `Queue` and `Exchange` exist so that Celery settings still load. Quorate has no message
+broker, so it uses only the name of a queue and ignores exchanges. The submodules provide kombu's
+exceptions and the registration of custom serializers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Small helpers that programs written for Celery import."""
+"""The parts of `celery.utils` that applications commonly import, under Celery's names.
+
+This module has `uuid`, which generates task ids. `log` has `get_logger` and `get_task_logger`, and
+`time` has `maybe_timedelta` and `remaining`. These helpers use only the standard library and never
+contact the cluster.
+"""
 
 from __future__ import annotations
 
