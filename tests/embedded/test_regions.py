@@ -71,6 +71,9 @@ class Site:
         await self.client.members.add(raft, learner=learner)
         self.client.transport.nodes.append(f"http://{http}")
         await until(lambda: region_of(node) == region and node.raft.caught_up)
+        if not learner:  # The next member cannot be added while this one is joining.
+            consensuses = [each.raft.consensus for each in self.nodes]
+            await until(lambda: all(raft in applied_members(each).voters for each in consensuses))
         return node
 
     async def run(self, settings: Settings) -> Node:

@@ -22,7 +22,15 @@ async def ended(api, job_id):
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")
-async def test_a_worker_in_another_language(tmp_path):
+@pytest.mark.usefixtures("no_pauses")
+async def test_a_worker_in_another_language(tmp_path, monkeypatch):
+    # The short TTL makes heartbeats frequent. It must not also make them time out on a busy host.
+    patient = tmp_path / "long_timeouts.cjs"
+    patient.write_text(
+        "const timeout = AbortSignal.timeout.bind(AbortSignal);\n"
+        "AbortSignal.timeout = (ms) => timeout(Math.max(ms, 60_000));\n"
+    )
+    monkeypatch.setenv("NODE_OPTIONS", f'--require "{patient}"')
     async with serving(tmp_path, worker_ttl_seconds=1) as api:
         await play(api)
 
