@@ -62,7 +62,7 @@ class WorkerPool:
     async def _until_serving(self, worker: ChildProcess) -> None:
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + REGISTER_SECONDS
-        while " serves http" not in worker.log_text():
+        while " is connected to the node " not in worker.log_text():
             if not worker.is_running or loop.time() > give_up_at:
                 raise DrillError(f"a worker of the drill did not start: {worker.last_words()}")
             await asyncio.sleep(POLL_SECONDS)
