@@ -30,7 +30,7 @@ from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster, NodeChild, shown_key
 from cluster.history import hourly_and_daily_totals, totals_writer
 from cluster.history.chunks import chunk_codec
-from cluster.history.hourly_and_daily_totals import BOOKED_CHUNKS, DAY_MS
+from cluster.history.hourly_and_daily_totals import CHUNKS_PER_WRITE, DAY_MS
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import Store
 from cluster.machine.shared_value_types import JobSpec
@@ -67,7 +67,7 @@ def write(path: Path, jobs: int) -> int:
     """The days before today; returns how many jobs there are, a little more than asked for."""
     now_ms = round(time.time() * 1000)
     begin_ms = now_ms - now_ms % DAY_MS - DAYS * DAY_MS
-    chunks = -(-jobs // (DAYS * past.ROWS * BOOKED_CHUNKS)) * BOOKED_CHUNKS  # of a day
+    chunks = -(-jobs // (DAYS * past.ROWS * CHUNKS_PER_WRITE)) * CHUNKS_PER_WRITE  # of a day
     every_ms, chance = DAY_MS // (chunks * past.ROWS), random.Random(1)
     store, day = Store(path), list[bytes]()
     for number in range(chunks):

@@ -24,7 +24,7 @@ from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.app import build_app
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
 from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.tls import LOOK_S, ServerCertificate
+from cluster.api.http.tls import CHECK_INTERVAL_S, ServerCertificate
 from cluster.api.workers.stream import CONNECTIONS
 from cluster.machine.access.api_keys import Key
 from cluster.preflight import NodeStartError, explain_bind_error
@@ -34,7 +34,7 @@ from cluster.settings import Settings, parse_address
 WEB_SERVERS = ("uvicorn", "gunicorn", "hypercorn", "daphne", "granian")
 
 
-class Serving:
+class ApiServers:
     """Runs one node's API servers. An instance can be started only once."""
 
     def __init__(self, services: Services) -> None:
@@ -103,7 +103,7 @@ class Serving:
         if self._tls is not None:
             self._tls.refresh()
             self._refresh_timer = asyncio.get_running_loop().call_later(
-                LOOK_S, self._refresh_certificate
+                CHECK_INTERVAL_S, self._refresh_certificate
             )
 
     @property

@@ -23,7 +23,7 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.archivist import Archivist
 from cluster.actors.history.gap_fetcher import Fetcher
 from cluster.actors.history.member_removal_check import RemovalCheck
-from cluster.actors.leader_metrics import Leading
+from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.actors.maintenance import backup_scheduler_of
 from cluster.actors.maintenance.backup_destination_check import require_places
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
@@ -54,7 +54,7 @@ from cluster.api.http.tls import peer_context
 from cluster.api.nodes.peer_clock_client import PeerClockClient
 from cluster.api.nodes.peer_history_client import PeerHistoryClient
 from cluster.api.schedules.task_defaults_sync import DeclarationFollower
-from cluster.api_server import Serving, port_hint
+from cluster.api_server import ApiServers, port_hint
 from cluster.backup import BackupError
 from cluster.backup.known_destinations_file import Places, note
 from cluster.backup.node_interface import Source
@@ -223,7 +223,7 @@ class Node:
             self.ready_queues, self.series, self.closures, backup_scheduler=backup_scheduler,
             region_watch=region_watch,
         )  # fmt: skip
-        self.serving = Serving(self.services)
+        self.serving = ApiServers(self.services)
         self._watch_directory()
 
     def _watch_regions(self, watches: list[Actor]) -> RegionWatch:
@@ -237,7 +237,7 @@ class Node:
         self.metrics.add_gauge("quorate_standby_lag_seconds", text, "region", watch.standby_lags_s)
         return watch
 
-    def _feed(self, projection: ReadyQueues | Metrics | Leading) -> None:
+    def _feed(self, projection: ReadyQueues | Metrics | LeaderMetrics) -> None:
         feed, kinds = projection.feed, projection.feeds_on
         self.raft.on_effects(lambda e, _: feed(e), *kinds, in_parts=projection is not self.metrics)
 
@@ -245,7 +245,7 @@ class Node:
         self._feed(self.ready_queues)
         self._feed(self.metrics)
         self.series, self.closures = TimeSeries(self.raft), PauseIntervals(self.raft)
-        leading = Leading(
+        leading = LeaderMetrics(
             lambda: self.raft.is_leader, lambda: self.raft.state, self.ready_queues,
             self.clock.now_ms, self.settings.data,
         )  # fmt: skip
@@ -379,7 +379,7 @@ class Node:
         await asyncio.sleep(LEADER_RESTART_S)
         self._on_leadership(self.raft.is_leader)
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Recover from disk, join the cluster and start serving the API.

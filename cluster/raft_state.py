@@ -35,7 +35,7 @@ from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import decode_batch, encode_entry
-from cluster.machine.effects import Asked, Concern, Effects, EffectsListener, Listeners
+from cluster.machine.effects import Concern, Effects, EffectsListener, Listeners, SubscribedEffects
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     ISOLATION,
@@ -283,7 +283,7 @@ class RaftState:
     def _notify(self, concerned: Iterable[Concern], effects: Effects, index: int) -> None:
         is_strict = Strictness.raise_bugs
         for listener, kinds, _ in concerned:
-            reported: Any = Asked(effects, kinds) if is_strict and kinds else effects
+            reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects
             try:
                 listener(reported, index)
             except Exception:
@@ -302,7 +302,7 @@ class RaftState:
         self._setbacks = self.state.setbacks
         for prepare in self._preparing if not self.split_off_at else ():
             prepare(self.state)()
-        self._lead_anew()
+        self._restart_leadership()
 
     def _announce_split(self) -> None:
         """React to a split before any other task sees the state without the moved tenants."""
@@ -311,9 +311,9 @@ class RaftState:
             self._is_refused, self.split_off_at = True, self._applied_index
         for listener in self._split_listeners:
             listener()
-        self._lead_anew()
+        self._restart_leadership()
 
-    def _lead_anew(self) -> None:
+    def _restart_leadership(self) -> None:
         if self.is_leader:
             self._resign()
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, self.epoch)
@@ -423,8 +423,8 @@ class RaftState:
             elif self.epoch == term and self.consensus.role is Role.LEADER:
                 asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
-        life = self.consensus.members().life
-        commands = opening(self.state, life, self.levels(), self._clock.now_ms())
+        incarnation = self.consensus.members().life
+        commands = opening(self.state, incarnation, self.levels(), self._clock.now_ms())
         if is_founding:  # Only one batch opens a generation, so the failover is audited once.
             commands += self._audit_of_failover()
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], opened)

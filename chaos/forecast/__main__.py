@@ -152,7 +152,9 @@ def main() -> int:
     options = parser.parse_args()
     # Nothing fails here, and the actors' periodic checks would take most of the time.
     failure_detector.CHECK_S = LOOK_S
-    time_corrector.LOOK_S = evaluator.LOOK_S = task_defaults_sync.POLL_S = HOUR_S
+    time_corrector.CHECK_INTERVAL_S = evaluator.CHECK_INTERVAL_S = task_defaults_sync.POLL_S = (
+        HOUR_S
+    )
     loop = VirtualLoop()
     with tempfile.TemporaryDirectory() as folder:
         try:

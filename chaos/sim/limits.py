@@ -25,7 +25,7 @@ from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Limit, SetLimit, Subject, rate_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import PARTS, RESOURCE, Bookings, Wants
+from cluster.machine.workers.job_requirements import PARTS, RESOURCE, ResourceReservations, Wants
 
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode
@@ -161,7 +161,10 @@ class LimitsKept(Checker):
             keys = node.raft.state.tables.job_keys
             if keys.running:
                 self._world.fail(f"{node.id}: places are still taken: {keys.running}")
-            if keys.bookings != Bookings() or node.raft.state.tables.breakers.probes:
+            if (
+                keys.reservations != ResourceReservations()
+                or node.raft.state.tables.breakers.probes
+            ):
                 self._world.fail(f"{node.id}: resources are still booked, or somebody still tries")
 
 
@@ -176,4 +179,4 @@ def _limit_of(state: State, subject: Subject) -> Limit | None:
     if subject.kind == "key":
         return limits.of_key(subject)
     found = limits.find(subject)
-    return None if found.says_nothing else found
+    return None if found.is_default else found

@@ -30,7 +30,7 @@ LABELS_MAX = 1_000  # Queues and schedules exported. Those that have waited long
 Writer = Callable[[], Iterable["Metric"]]
 
 
-class Leading:
+class LeaderMetrics:
     """Collects the leader's metrics from effects. Call `take` on the event loop, and call the
     function that it returns in a thread."""
 

@@ -42,7 +42,7 @@ from cluster.machine.alerts.table import (
     incidents,
     responses,
 )
-from cluster.machine.checkins import NOUN as CHECKIN
+from cluster.machine.checkins import RESOURCE_TYPE as CHECKIN
 from cluster.machine.checkins import checkins
 from cluster.machine.feature_level_support import HOLDS, ISOLATION
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK

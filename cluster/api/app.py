@@ -25,8 +25,8 @@ from cluster.api.endpoint_framework import (
     KEPT,
     SERVICES,
     Endpoint,
-    Kept,
-    Served,
+    EndpointHandler,
+    HandlerState,
     places,
 )
 from cluster.api.errors import ProblemError, method_not_allowed, problem_of
@@ -74,11 +74,11 @@ def build_app(services: Services) -> web.Application:
     app[MEMBER_CHANGES] = MemberChanges(services.raft)
     app.on_shutdown.append(app[MEMBER_CHANGES].close)
     app.on_shutdown.append(stream.close_all)
-    app[KEPT] = Kept()
+    app[KEPT] = HandlerState()
     app.on_cleanup.append(app[KEPT].close)
     app.cleanup_ctx.append(session_context)
     for place in places():
-        handler = Served(place, services).serve
+        handler = EndpointHandler(place, services).serve
         for method in place.methods:
             app.router.add_route(method, place.path, handler)
     counts_stream.prepare(app, services)
@@ -114,7 +114,7 @@ class _Edge:
     async def problems(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             served = getattr(request.match_info.handler, "__self__", None)
-            if isinstance(served, Served) and not served.is_loaded:
+            if isinstance(served, EndpointHandler) and not served.is_loaded:
                 await served.load()
             _require_plain(request)
             if self._overload.stage >= SLOW_FROM and _reads_history(request):
@@ -191,7 +191,7 @@ def _require_plain(request: web.Request) -> None:
 
 def _row(request: web.Request) -> Endpoint | None:
     served = getattr(request.match_info.handler, "__self__", None)
-    return served.endpoint if isinstance(served, Served) and served.is_loaded else None
+    return served.endpoint if isinstance(served, EndpointHandler) and served.is_loaded else None
 
 
 def _reads_history(request: web.Request) -> bool:

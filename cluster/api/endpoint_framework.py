@@ -90,7 +90,7 @@ class Empty(Struct, forbid_unknown_fields=True):
     """An empty request body."""
 
 
-class Kept(dict[type, Any]):
+class HandlerState(dict[type, Any]):
     """Holds one instance per type for handlers that keep state between requests, such as caches."""
 
     def of(self, kind: type[T]) -> T:
@@ -105,7 +105,7 @@ class Kept(dict[type, Any]):
                 await each.close()
 
 
-KEPT = web.AppKey("kept", Kept)
+KEPT = web.AppKey("kept", HandlerState)
 
 
 class Call(Generic[B, Q]):
@@ -159,7 +159,7 @@ ONCE_KEY = Header(
 
 
 @dataclass(frozen=True)
-class Also:
+class ExtraResponse:
     """An additional success response of an endpoint, with another status or body type."""
 
     status: int
@@ -182,7 +182,7 @@ class Endpoint:
     body_optional: bool = False
     query: type[Query] = Query
     answer: type | None = None
-    also: tuple[Also, ...] = ()
+    also: tuple[ExtraResponse, ...] = ()
     gives: str = ""  # the media type of an answer that has no struct
     media: tuple[str, ...] = ("application/json", "application/msgpack")
     headers: tuple[Header, ...] = ()
@@ -319,7 +319,7 @@ def places() -> Iterator[Place]:
         yield Place(methods.split(","), path, module)
 
 
-class Served:
+class EndpointHandler:
     """The aiohttp handler of one endpoint. Middlewares read its `endpoint` attribute.
 
     The endpoint's module is imported on the first request, because all modules together take

@@ -24,7 +24,7 @@ from cluster.actors.services_for_api import (
 )
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected
-from cluster.machine.nouns import NOUNS
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.scratch_files import ScratchError
 
 PROBLEM_TYPE = "application/problem+json"
@@ -143,9 +143,15 @@ KINDS: dict[str, Kind] = {
 
 # The default error for each rejection. A resource type may override it in its `refusals`.
 # Cells and splits reuse the rejections of other types, so their wording is never a default.
-_ORDINARY = [noun for noun in NOUNS if noun.name not in ("cell", "split")]
+_ORDINARY = [
+    resource_type for resource_type in RESOURCE_TYPES if resource_type.name not in ("cell", "split")
+]
 REJECTED: dict[Rejected, tuple[str, str]] = {
-    **{rejected: wording for noun in _ORDINARY for rejected, wording in noun.refusals.items()},
+    **{
+        rejected: wording
+        for resource_type in _ORDINARY
+        for rejected, wording in resource_type.refusals.items()
+    },
     Rejected.STALE_EPOCH: ("no_quorum", "leadership changed; nothing was applied"),
     Rejected.INTERNAL: ("internal", "an internal error rejected the command; nothing was applied"),
     Rejected.UNDECODABLE: (
@@ -172,13 +178,13 @@ REJECTED: dict[Rejected, tuple[str, str]] = {
     Rejected.UNKNOWN: ("not_found", "nothing has this name"),
 }
 _REFUSALS: dict[type, Mapping[Rejected, tuple[str, str]]] = {
-    about: noun.refusals
-    for noun in NOUNS
-    for about in (*noun.commands, *noun.audited, *noun.tables)
+    about: resource_type.refusals
+    for resource_type in RESOURCE_TYPES
+    for about in (*resource_type.commands, *resource_type.audited, *resource_type.tables)
 }
-for _noun in NOUNS:
-    for _code, _ in _noun.refusals.values():
-        KINDS.setdefault(_code, Kind(404, f"No such {_noun.name}"))
+for _resource_type in RESOURCE_TYPES:
+    for _code, _ in _resource_type.refusals.values():
+        KINDS.setdefault(_code, Kind(404, f"No such {_resource_type.name}"))
 
 _encode = msgspec.json.Encoder().encode
 

@@ -33,7 +33,7 @@ from quorate.wire.base import Time
 
 routes = Routes("stats")
 
-LOOK_S = 0.5  # how often to check that the client is still connected
+CHECK_INTERVAL_S = 0.5  # how often to check that the client is still connected
 LEFT_OUT = ("queue", "task", "schedule")
 RETRY_S = 5
 HOUR_MS = 3_600_000
@@ -79,7 +79,7 @@ async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters
     asked = call.kept(Forecasts).ask(question, services.raft, services.history)
     task = asyncio.ensure_future(asked)
     try:
-        while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
+        while not (await asyncio.wait([task], timeout=CHECK_INTERVAL_S))[0]:
             if call.is_gone():
                 raise ProblemError(
                     "overloaded", "the forecast was cancelled because the client disconnected"

@@ -25,7 +25,7 @@ from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
 from cluster.machine.workers.attempt_cost import Spent, micros
 from cluster.machine.workers.job_requirements import PARTS, Wants
-from cluster.policy.dispatch import shut
+from cluster.policy.dispatch import blocking_gates
 from cluster.projections.gate_facts_from_job_view import facts_of
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import TimelineEvent
@@ -93,7 +93,7 @@ def _total_seconds(view: JobView) -> float | None:
 def reason_of(view: JobView) -> str | None:
     """Returns the `reason` why a job is pending, or None if it is not pending."""
     if view.state == lifecycle.READY:
-        return next(shut(facts_of(view)), lifecycle.REASON[view.state])
+        return next(blocking_gates(facts_of(view)), lifecycle.REASON[view.state])
     if view.run_at_ms == lifecycle.FOR_JOBS_MS:
         return "locks" if view.needs_lock else "dependencies"
     return "waiting" if view.is_away else lifecycle.REASON.get(view.state)

@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.api.errors import ProblemError
 
-PIECE_BYTES, ITEMS_AT_ONCE = 16 << 10, 4_096
+CHUNK_BYTES, ITEMS_AT_ONCE = 16 << 10, 4_096
 BYTES_AT_ONCE = 3 << 18  # a multiple of 3, so base64 chunks need no padding
 HEADS = {b"\xc4": 2, b"\xc5": 3, b"\xc6": 5}  # header length by `bin` type byte
 ARRAY, MAP = "[]", "{}"
@@ -35,7 +35,7 @@ def to_json(raw: bytes) -> Generator[None, None, bytes]:
 
 def _write(text: BytesIO, raw: bytes) -> Generator[None, None, None]:
     shape = _shape(raw)
-    if len(raw) <= PIECE_BYTES or not shape:
+    if len(raw) <= CHUNK_BYTES or not shape:
         head = HEADS.get(raw[:1], 0)
         if len(raw) > BYTES_AT_ONCE and int.from_bytes(raw[1:head], "big") == len(raw) - head:
             yield from _write_bytes(text, raw, head)
@@ -79,7 +79,7 @@ def _cut(text: BytesIO, raw: bytes, shape: str) -> Generator[None, None, int]:
         value = parser.tell()
         parser.skip()
         end = int(parser.tell())
-        if end - start <= PIECE_BYTES and items < ITEMS_AT_ONCE:
+        if end - start <= CHUNK_BYTES and items < ITEMS_AT_ONCE:
             items += 1
             continue
         if items:
@@ -87,7 +87,7 @@ def _cut(text: BytesIO, raw: bytes, shape: str) -> Generator[None, None, int]:
             comma = b","
             yield
         start, items = begin, 1
-        if end - value > PIECE_BYTES:
+        if end - value > CHUNK_BYTES:
             name = _items(raw[begin:value] + b"\xc0", 1, MAP)[: -len(b"null")] if is_map else b""
             text.write(comma + name)
             yield from _write(text, raw[value:end])

@@ -15,7 +15,7 @@ from cluster.api.access.principals import WHO
 from cluster.consensus.members.incarnation import is_named
 from cluster.machine.splits import splits
 
-LIFE_DIGITS, TENANT_DIGITS = 10, 6
+INCARNATION_DIGITS, TENANT_DIGITS = 10, 6
 
 
 class Marks(NamedTuple):
@@ -28,15 +28,15 @@ class Marks(NamedTuple):
 def marks_of(services: Services) -> Marks:
     """Returns the caller's prefixes. Both are empty if the cluster's incarnation has no name, as in
     clusters created by older releases."""
-    life, tenant = services.raft.consensus.members().life, WHO.get().tenant
-    if not is_named(life):
+    incarnation, tenant = services.raft.consensus.members().life, WHO.get().tenant
+    if not is_named(incarnation):
         return Marks("", "")
     # After a split, this cluster no longer sees every reference to the files that it has written.
     if cuts := splits(services.raft.state).cut():
-        life = f"{life} split {cuts[-1].number}"
-    of_life = _digits(f"life {life}", LIFE_DIGITS)
-    own = of_life + _digits(f"tenant {tenant} of {life}", TENANT_DIGITS)
-    return Marks(own, own if tenant else of_life)
+        incarnation = f"{incarnation} split {cuts[-1].number}"
+    of_incarnation = _digits(f"life {incarnation}", INCARNATION_DIGITS)
+    own = of_incarnation + _digits(f"tenant {tenant} of {incarnation}", TENANT_DIGITS)
+    return Marks(own, own if tenant else of_incarnation)
 
 
 def _digits(text: str, count: int) -> str:

@@ -23,7 +23,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts
 from cluster.api.jobs.many.selection import live_by_filter
-from cluster.api.jobs.write_route_helpers import MANY_PATIENCE_S, propose
+from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.limits import More, limit_command, set_limit
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX
 from cluster.api.shared_query_types import PageQuery
@@ -175,7 +175,7 @@ async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
     "Cancel the pending jobs of a queue",
     need=OPERATE_QUEUE,
     once=True,
-    patience_s=MANY_PATIENCE_S,
+    patience_s=BULK_TIMEOUT_S,
 )
 async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQueue:
     services, wanted = call.services, JobFilter("pending", name_of(call))

@@ -62,7 +62,7 @@ RETRY = RetryRequest(base_seconds=2, jitter=False)  # 2 to the power of the atte
 NO_TYPE = "this field is required: immediate, delayed or recurring"
 
 
-def _misfit(request: Any) -> Broken | None:
+def _job_type_error(request: Any) -> Broken | None:
     """Returns the error if `job_type` contradicts the timing fields or lacks one, or else None."""
     job_type, has_name = request.job_type, request.name is not UNSET
     is_delayed = request.delay_seconds is not None
@@ -115,7 +115,7 @@ class LabJobRequest(Struct, forbid_unknown_fields=True):
     RULES = Rules(
         any_given("name", "job_type", told=NO_TYPE, at="/job_type"),
         not_both("delay_seconds", "cron_expression"),
-        Rule(_misfit, lambda kind: FITS_TYPE),
+        Rule(_job_type_error, lambda kind: FITS_TYPE),
     )
 
     name: Label | UnsetType = UNSET

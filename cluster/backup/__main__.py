@@ -25,13 +25,13 @@ from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .archived_log_coverage import reach
 from .errors import BackupError
-from .listing import chosen, folder_of, fuller, has_log, listed
+from .listing import chosen, earlier_backup_with_more_history, folder_of, has_log, listed
 from .log_archive import Target, utc
 from .manifest import Manifest
 from .object_store import fetched, fetched_log, is_address
 from .open_compressed_backup import open_bundle
 from .restore import Restored, restore, verify
-from .restored_state_cleanup import IDS_SKIPPED, SPEAK, allows_fencing
+from .restored_state_cleanup import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, allows_fencing
 from .tar_format import Bundle
 
 CLOCK_TOLERANCE_MS = 60_000
@@ -58,7 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:
     """Run the command and return its JSON output. Downloads go to `folder`."""
     if args.command == "list":
-        return [one.told() for one in listed(args.file)]
+        return [one.json_entry() for one in listed(args.file)]
     settings = Settings.load(node_flags, os.environ) if args.command == "restore" else None
     index, at_ms = _bounds(args) if settings is not None else (0, 0)
     if settings is not None and args.fence_above:
@@ -77,7 +77,7 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
         output: dict[str, Any] = {"at": file, "created_at": utc(manifest.created_ms)}
         output["manifest"] = msgspec.to_builtins(manifest)
         if manifest.history_lacks:
-            better = None if choice is None else fuller(choice, manifest)
+            better = None if choice is None else earlier_backup_with_more_history(choice, manifest)
             _warn(_lacking(manifest) + (f"; {better.at} has more finished jobs" if better else ""))
         target = None
         if log is not None:
@@ -184,7 +184,7 @@ def _bounds(args: argparse.Namespace) -> tuple[int, int]:
     """Return the log index and the time (ms) up to which to replay; 0 means no limit."""
     if args.skip_ids < 0 or args.to_index < 0:
         raise _WrongArgument("--skip-ids and --to-index must not be negative")
-    return args.to_index, 0 if args.to_time is None else _moment_ms(args.to_time)
+    return args.to_index, 0 if args.to_time is None else _timestamp_ms(args.to_time)
 
 
 def _check_fence(token: int, settings: Settings) -> None:
@@ -197,7 +197,7 @@ def _check_fence(token: int, settings: Settings) -> None:
         )
 
 
-def _moment_ms(text: str) -> int:
+def _timestamp_ms(text: str) -> int:
     try:
         return round(parse_moment(text).timestamp() * 1000)
     except ValueError as error:
@@ -205,7 +205,7 @@ def _moment_ms(text: str) -> int:
 
 
 def _figures(result: Restored) -> dict[str, Any]:
-    speak = SPEAK if result.quiet else None
+    speak = RESUME_MESSAGES_COMMAND if result.quiet else None
     return {**asdict(result), "digest": f"{result.digest:08x}", "speak": speak}
 
 

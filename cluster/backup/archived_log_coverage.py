@@ -17,7 +17,7 @@ from cluster.machine.commands import decode_batch
 from cluster.machine.state import State
 
 from .errors import BackupError
-from .listing import Listed, listed
+from .listing import ListedBackup, listed
 from .log_archive import Replayed, Target, read_entries, readable_files, replay, utc
 from .manifest import STATE
 from .object_store import fetched
@@ -89,11 +89,11 @@ def replay_to_the_end(
         )
 
 
-def _shown(backup: Listed) -> str:
+def _shown(backup: ListedBackup) -> str:
     return f"{backup.at} (index {backup.index}, {utc(backup.created_ms)})"
 
 
-def _newer(state: State, index: int, cluster_id: str, target: Target) -> Listed | None:
+def _newer(state: State, index: int, cluster_id: str, target: Target) -> ListedBackup | None:
     """Return the newest full backup in the log's folder that has a later state of the same cluster
     and is not after the target."""
     for backup in reversed(listed(target.where)):
@@ -107,7 +107,7 @@ def _newer(state: State, index: int, cluster_id: str, target: Target) -> Listed 
     return None
 
 
-def _digest(backup: Listed, scratch: Path) -> tuple[str, int] | None:
+def _digest(backup: ListedBackup, scratch: Path) -> tuple[str, int] | None:
     """Return `digest_of(backup)`, or None if it is unreadable. A damaged backup still shows that
     later data existed."""
     try:
@@ -116,7 +116,7 @@ def _digest(backup: Listed, scratch: Path) -> tuple[str, int] | None:
         return None
 
 
-def digest_of(backup: Listed, scratch: Path) -> tuple[str, int]:
+def digest_of(backup: ListedBackup, scratch: Path) -> tuple[str, int]:
     """Return a backup's cluster id and state digest. Not every log entry changes the digest, so an
     earlier backup may have the same one. Raises BackupError."""
     try:

@@ -24,15 +24,15 @@ def whole_name(name: str) -> str:
     return name.rsplit(".", 2)[0] if name.endswith(PART) else name
 
 
-def replace_file(path: Path, pieces: Iterable[bytes]) -> None:
+def replace_file(path: Path, chunks: Iterable[bytes]) -> None:
     """Create or replace a file, atomically and durably. On any error the temporary file is removed,
     so that failed attempts do not fill the disk."""
     temporary = path.with_name(part_name(path.name))
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            for piece in pieces:
-                file.write(piece)
+            for chunk in chunks:
+                file.write(chunk)
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)

@@ -43,11 +43,11 @@ class MarkedFolder(Protocol):
     def reach(self, *, exact: bool) -> int: ...
 
 
-def encode_life(life: FolderOwner) -> bytes:
-    return msgspec.json.encode(life) + b"\n"
+def encode_owner(owner: FolderOwner) -> bytes:
+    return msgspec.json.encode(owner) + b"\n"
 
 
-def decode_life(data: bytes, where: str) -> FolderOwner:
+def decode_owner(data: bytes, where: str) -> FolderOwner:
     """Parse an owner file. Raises BackupError if it is unreadable, as the owner is then unknown."""
     try:
         return msgspec.json.decode(data, type=FolderOwner)

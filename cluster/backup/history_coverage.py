@@ -14,18 +14,18 @@ from cluster.history.transfer.gaps import between, without
 from .manifest import Manifest
 from .open_compressed_backup import manifest_of
 
-Stretches = list[tuple[int, int]]
+IndexRanges = list[tuple[int, int]]
 
 
-class Holdings:
+class HistoryRangeCache:
     """Caches the history ranges of the backups in one location, which never change, by file
     name."""
 
     def __init__(self, open_it: Callable[[str], BinaryIO]) -> None:
         self._open = open_it
-        self._known: dict[str, Stretches | None] = {}
+        self._known: dict[str, IndexRanges | None] = {}
 
-    def of(self, name: str) -> Stretches | None:
+    def of(self, name: str) -> IndexRanges | None:
         """Return the (first, last) log index ranges whose finished jobs a backup contains, or None
         if it has no history. Errors from `open_it` propagate."""
         if name not in self._known:
@@ -53,7 +53,7 @@ class Holdings:
         return found
 
 
-def held(manifest: Manifest) -> Stretches | None:
+def held(manifest: Manifest) -> IndexRanges | None:
     """Return the log index ranges that a backup's history covers, or None if it has no history."""
     if not manifest.has_history:
         return None

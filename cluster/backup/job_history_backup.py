@@ -101,8 +101,8 @@ async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> 
     file.write(LENGTH.pack(0))
     last: int | None = 0
     while last is not None:
-        last, pieces = await history.search(partial(copies, after=last, index=index))
-        await asyncio.to_thread(_write, pieces, file)
+        last, chunks = await history.search(partial(copies, after=last, index=index))
+        await asyncio.to_thread(_write, chunks, file)
 
 
 async def _write_rows(history: History, index: int, file: BinaryIO) -> None:
@@ -116,18 +116,18 @@ async def _write_rows(history: History, index: int, file: BinaryIO) -> None:
         before_id = page[-1].job_id
 
 
-def _write(pieces: Sequence[bytes], file: BinaryIO) -> None:
-    if not pieces:
+def _write(chunks: Sequence[bytes], file: BinaryIO) -> None:
+    if not chunks:
         return
-    size = sum(map(len, pieces))
+    size = sum(map(len, chunks))
     free = shutil.disk_usage(file.fileno()).free
     if free < size + RESERVE_BYTES:
         raise BackupError(
             f"the copy of the history would fill the disk of the data folder, which has {free} "
             "bytes left: free space there, or take the backup without history"
         )
-    for piece in pieces:
-        file.write(LENGTH.pack(len(piece)) + piece)
+    for chunk in chunks:
+        file.write(LENGTH.pack(len(chunk)) + chunk)
 
 
 class Copied:
@@ -162,7 +162,7 @@ def read_history(file: BinaryIO) -> Iterator[list[FinishedJob] | Copied]:
         yield found
 
 
-class Past:
+class HistoryRestorer:
     """Fills the history database of a restored node. Every method may raise HistoryError.
 
     It bypasses the history's writer thread, which would wait on a full disk where a restore should

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from .atomic_files import PART, make_folder, replace_file
 from .folder_ownership import MARK
-from .history_coverage import Holdings
+from .history_coverage import HistoryRangeCache
 from .log_archive import kept_files, last_index, needed
 
 # A file that was not modified for this long may have been abandoned by its writer.
@@ -26,7 +26,7 @@ FULL = re.compile(r"full-(\d{20})-(\d{14})\.tar")
 
 
 @dataclass(frozen=True, order=True)
-class Full:
+class FullBackup:
     """A full backup file, with the index and creation time from its name."""
 
     index: int
@@ -39,7 +39,7 @@ class BackupFolder:
 
     def __init__(self, folder: Path, cluster_id: str) -> None:
         self.folder = folder / cluster_id
-        self.holdings = Holdings(lambda name: (self.folder / name).open("rb"))
+        self.holdings = HistoryRangeCache(lambda name: (self.folder / name).open("rb"))
 
     @property
     def where(self) -> str:
@@ -79,12 +79,12 @@ class BackupFolder:
     def path_for(self, index: int, created_ms: int) -> Path:
         return self.folder / f"full-{index:020d}-{created_ms:014d}.tar"
 
-    def fulls(self) -> list[Full]:
+    def fulls(self) -> list[FullBackup]:
         """List the full backups, oldest first. Raises OSError."""
         if not self.folder.is_dir():
             return []
         matches = ((FULL.fullmatch(path.name), path) for path in self.folder.iterdir())
-        return sorted(Full(int(m[1]), int(m[2]), path) for m, path in matches if m)
+        return sorted(FullBackup(int(m[1]), int(m[2]), path) for m, path in matches if m)
 
     def prune(self, keep: int) -> list[Path]:
         """Delete all but the newest `keep` full backups, and the log that only older ones need. A

@@ -31,7 +31,7 @@ ENDINGS = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")
 
 
 @dataclass(frozen=True)
-class Listed:
+class ListedBackup:
     """A full backup that was found. `folder` is the path or URL of its location."""
 
     folder: str
@@ -44,7 +44,7 @@ class Listed:
     def at(self) -> str:
         return f"{self.folder}/{self.name}"
 
-    def told(self) -> dict[str, int | str]:
+    def json_entry(self) -> dict[str, int | str]:
         """Return this backup's entry in the JSON output of `list`."""
         return {
             "at": self.at,
@@ -55,7 +55,7 @@ class Listed:
         }
 
 
-def listed(text: str) -> list[Listed]:
+def listed(text: str) -> list[ListedBackup]:
     """List the full backups at a path or URL and in its direct subfolders (one per cluster), oldest
     first within each folder. Raises BackupError."""
     try:
@@ -67,7 +67,7 @@ def listed(text: str) -> list[Listed]:
     return sorted(found, key=lambda one: (one.folder, one.index, one.created_ms, one.name))
 
 
-def _in_folder(root: Path, text: str) -> Iterator[Listed]:
+def _in_folder(root: Path, text: str) -> Iterator[ListedBackup]:
     """Yield the backups under a local path, including ones that were unpacked into a folder."""
     if root.is_file():
         yield from _backup_in(
@@ -85,7 +85,7 @@ def _in_folder(root: Path, text: str) -> Iterator[Listed]:
                 yield from _backup_in(at, path.name, size, partial(open_plain, path))
 
 
-def _in_store(text: str) -> Iterator[Listed]:
+def _in_store(text: str) -> Iterator[ListedBackup]:
     root = text.rstrip("/")
     store = Store(root)
     sizes = store.listed()
@@ -98,11 +98,13 @@ def _in_store(text: str) -> Iterator[Listed]:
             yield from _backup_in(root, name, size, partial(store.open, name))
 
 
-def _backup_in(at: str, name: str, size: int, open_it: Callable[[], BinaryIO]) -> Iterator[Listed]:
+def _backup_in(
+    at: str, name: str, size: int, open_it: Callable[[], BinaryIO]
+) -> Iterator[ListedBackup]:
     """Yield the file if it is a backup, judging by its name or else by its manifest."""
     match = FULL.fullmatch(name)
     if match is not None:
-        yield Listed(at, name, int(match[1]), int(match[2]), size)
+        yield ListedBackup(at, name, int(match[1]), int(match[2]), size)
         return
     if LOG.search(name) or name == MARK or name.endswith(PART):
         return
@@ -116,10 +118,10 @@ def _backup_in(at: str, name: str, size: int, open_it: Callable[[], BinaryIO]) -
     if name == MANIFEST:  # An unpacked backup.
         at, _, name = at.rpartition("/")
         size = sum(part.bytes for part in manifest.parts.values())
-    yield Listed(at, name, manifest.index, manifest.created_ms, size)
+    yield ListedBackup(at, name, manifest.index, manifest.created_ms, size)
 
 
-def chosen(text: str, index: int = 0, at_ms: int = 0) -> Listed | None:
+def chosen(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | None:
     """Choose the newest backup at a path or URL that is not after `index` or `at_ms` (0: no
     limit).
 
@@ -157,7 +159,9 @@ def chosen(text: str, index: int = 0, at_ms: int = 0) -> Listed | None:
     return early[-1]
 
 
-def fuller(choice: Listed, manifest: Manifest) -> Listed | None:
+def earlier_backup_with_more_history(
+    choice: ListedBackup, manifest: Manifest
+) -> ListedBackup | None:
     """Return the newest earlier backup in the same folder that has finished jobs that `choice`
     lacks, or None."""
     has = held(manifest) or []

@@ -26,11 +26,11 @@ from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
 from .atomic_files import PART, make_folder, part_name, replace_file, whole_name
 from .errors import BackupError
 from .folder_ownership import MARK
-from .history_coverage import Holdings
+from .history_coverage import HistoryRangeCache
 from .layout_and_retention import FULL
 from .log_archive import COPY, last_index
 from .log_archive import NAME as LOG
-from .tar_format import PIECE_BYTES
+from .tar_format import CHUNK_BYTES
 from .writable_check import require_folder
 
 NO_LOG = float("inf")
@@ -176,7 +176,7 @@ class Store:
     def _put(self, path: Path, target: str) -> None:
         if self._is_folder:
             with path.open("rb") as file:
-                replace_file(Path(target), iter(partial(file.read, PIECE_BYTES), b""))
+                replace_file(Path(target), iter(partial(file.read, CHUNK_BYTES), b""))
         elif self._is_sftp:
             self._files.put_file(str(path), part_name(target, WRITER))
             self._rename(part_name(target, WRITER), target)
@@ -212,7 +212,7 @@ class Copies:
 
     def __init__(self, store: Store) -> None:
         self.store = store
-        self.holdings = Holdings(self._open)
+        self.holdings = HistoryRangeCache(self._open)
         self._names: dict[tuple[Path, int], str] = {}  # Object names of log files, by (path, size).
         self.sent_total = 0
         self.is_listed = False  # Whether `newest` has been read from the store.

@@ -26,7 +26,7 @@ from .manifest import MANIFEST, Manifest, decode_manifest
 from .tar_format import Bundle, stream
 
 LAYERS_MAX = 5  # Allows, for example, a tar in a tar in a zip.
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 HEAD_BYTES = 32  # Enough to recognize the file type.
 COMPRESSED: dict[bytes, Callable[[Any], Any]] = {
     b"\x1f\x8b": gzip.open,
@@ -268,5 +268,5 @@ def _is_desktop_metadata(name: str) -> bool:
 
 def _copied(file: IO[bytes], into: Path) -> Path:
     with into.open("xb") as copy:
-        shutil.copyfileobj(file, copy, PIECE_BYTES)
+        shutil.copyfileobj(file, copy, CHUNK_BYTES)
     return into

@@ -23,12 +23,12 @@ from .errors import BackupError
 from .layout_and_retention import BackupFolder
 from .log_archive import kept_files, needed
 from .tar_format import (
+    CHUNK_BYTES,
     END,
-    PIECE_BYTES,
     Extent,
+    byte_chunks,
     head_of_part,
     padding_of,
-    pieces_of,
     size_of_tar,
 )
 
@@ -79,7 +79,7 @@ class NodeLog:
 
     def pieces(self) -> Iterator[bytes]:
         """Yield the tar as chunks of bytes."""
-        return pieces_of(self.parts())
+        return byte_chunks(self.parts())
 
     def parts(self) -> Iterator[bytes | Extent]:
         """Yield the tar as non-empty headers, padding and file extents."""
@@ -89,8 +89,8 @@ class NodeLog:
             if size:
                 yield extent
             # A journal segment shrinks when it is closed. The removed bytes were zeros.
-            for missing in range(extent.sent, size, PIECE_BYTES):
-                yield bytes(min(PIECE_BYTES, size - missing))
+            for missing in range(extent.sent, size, CHUNK_BYTES):
+                yield bytes(min(CHUNK_BYTES, size - missing))
             if padding := padding_of(size):
                 yield padding
         yield END
@@ -173,8 +173,8 @@ def unpack_log(path: Path, into: Path) -> None:
                 target = into / member.name
                 target.parent.mkdir(parents=True, exist_ok=True)
                 with target.open("wb") as file:
-                    while piece := part.read(PIECE_BYTES):
-                        file.write(piece)
+                    while chunk := part.read(CHUNK_BYTES):
+                        file.write(chunk)
     except (tarfile.TarError, EOFError) as error:
         raise BackupError(
             f"the file {path} is not a Raft log that a node exported, or is cut off: {error}"

@@ -23,7 +23,7 @@ from cluster.step_result_spilling import StepStore
 
 from .archived_log_coverage import replay_to_the_end
 from .errors import BackupError
-from .job_history_backup import Past, lacking, read_history, read_steps
+from .job_history_backup import HistoryRestorer, lacking, read_history, read_steps
 from .log_archive import Target, check_target, utc
 from .manifest import HISTORY, STATE, STEPS
 from .restored_state_cleanup import detach, is_quiet
@@ -106,7 +106,7 @@ def restore(
         check_target(target, index, state.now_ms)
     try:
         with new_folder(settings.data, settings.advertise) as folder:
-            past = Past(settings.data / HISTORY_FILE)
+            past = HistoryRestorer(settings.data / HISTORY_FILE)
             rolled = _roll_forward(
                 state, index, term, past, bundle, target, ids_skipped, settings.feature_level_max,
                 steps,
@@ -148,7 +148,7 @@ def _roll_forward(
     state: State,
     position: int,
     term: int,
-    past: Past,
+    past: HistoryRestorer,
     bundle: Bundle,
     target: Target | None,
     ids_skipped: int,

@@ -17,13 +17,13 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, RaiseLevel, RemoveWorker
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import ISOLATION, MANY, REPAIRS
-from cluster.machine.incarnation.counter_values_after_restore import await_life
+from cluster.machine.incarnation.counter_values_after_restore import await_incarnation
 from cluster.machine.queue_and_task_controls import MESSAGES, SetControl
 from cluster.machine.state import State
 
 IDS_SKIPPED = 1_000_000
 REASON = "the cluster was restored from a backup"
-SPEAK = f"quorate tasks resume {MESSAGES[1]}"
+RESUME_MESSAGES_COMMAND = f"quorate tasks resume {MESSAGES[1]}"
 
 
 def is_quiet(state: State) -> bool:
@@ -59,5 +59,5 @@ def detach(
     if allows_fencing(level_max) and state.level < ISOLATION:
         apply(state, Batch(state.epoch, state.now_ms, [RaiseLevel(ISOLATION)], state.setbacks))
     if not level_max or level_max >= REPAIRS:
-        await_life(state)
+        await_incarnation(state)
     return running, effects.jobs_finished

@@ -24,7 +24,7 @@ from .tar_format import Extent, measure, parts_of, stream
 
 
 @dataclass
-class Taken:
+class OpenBackup:
     """A backup whose files are open and ready to send. Call `close()` when done."""
 
     manifest: Manifest
@@ -39,7 +39,7 @@ class Taken:
         self._open.close()
 
 
-async def take(source: Source, state: State, now_ms: int, *, with_history: bool) -> Taken:
+async def take(source: Source, state: State, now_ms: int, *, with_history: bool) -> OpenBackup:
     """Take a backup of everything that this node has applied. Raises BackupError."""
     try:
         return await _take(source, state, now_ms, with_history)
@@ -50,7 +50,7 @@ async def take(source: Source, state: State, now_ms: int, *, with_history: bool)
         ) from error
 
 
-async def _take(source: Source, state: State, now_ms: int, with_history: bool) -> Taken:
+async def _take(source: Source, state: State, now_ms: int, with_history: bool) -> OpenBackup:
     with ExitStack() as opened:
         try:
             await source.consensus.snapshot_now()
@@ -89,10 +89,10 @@ async def _take(source: Source, state: State, now_ms: int, with_history: bool) -
             history_lacks=lacks,
             parts=parts,
         )
-        return Taken(manifest, files, opened.pop_all())
+        return OpenBackup(manifest, files, opened.pop_all())
 
 
-class _Measured:
+class _HashingReader:
     """A file wrapper that hashes what is read, so the checksum covers exactly the verified
     bytes."""
 
@@ -117,7 +117,7 @@ def _examine(snap: BinaryIO) -> tuple[bytes, int, int, Part]:
     Raises BackupError on damage. An old file may have decayed, and a fresh checksum would hide
     that.
     """
-    measured = _Measured(snap)
+    measured = _HashingReader(snap)
     try:
         cluster, index, term, chunks = read_copy(measured)
         for _ in chunks:
@@ -131,7 +131,7 @@ def _examine(snap: BinaryIO) -> tuple[bytes, int, int, Part]:
     return cluster, index, term, measured.part()
 
 
-def write_file(taken: Taken, path: Path) -> None:
+def write_file(taken: OpenBackup, path: Path) -> None:
     """Write the backup to `path`, atomically and durably. Raises OSError."""
     with closing(taken):
         replace_file(path, stream(taken.manifest, taken.files))

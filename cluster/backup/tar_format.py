@@ -16,16 +16,16 @@ from typing import BinaryIO
 from .errors import BackupError
 from .manifest import MANIFEST, Manifest, Part, encode_manifest
 
-PIECE_BYTES = 1 << 20
+CHUNK_BYTES = 1 << 20
 END = bytes(2 * tarfile.BLOCKSIZE)  # The end-of-archive marker of a tar.
 
 
 def measure(file: BinaryIO) -> Part:
     """Return the size and checksum of the rest of a file, and rewind it."""
     digest, size = hashlib.sha256(), 0
-    while piece := file.read(PIECE_BYTES):
-        digest.update(piece)
-        size += len(piece)
+    while chunk := file.read(CHUNK_BYTES):
+        digest.update(chunk)
+        size += len(chunk)
     file.seek(0)
     return Part(size, digest.hexdigest())
 
@@ -42,12 +42,12 @@ class Extent:
     def pieces(self) -> Iterator[bytes]:
         """Read the remaining bytes in chunks, for consumers that cannot send from a file."""
         self.file.seek(self.sent)
-        while piece := self.file.read(min(PIECE_BYTES, self.size - self.sent)):
-            self.sent += len(piece)
-            yield piece
+        while chunk := self.file.read(min(CHUNK_BYTES, self.size - self.sent)):
+            self.sent += len(chunk)
+            yield chunk
 
 
-def pieces_of(parts: Iterable[bytes | Extent]) -> Iterator[bytes]:
+def byte_chunks(parts: Iterable[bytes | Extent]) -> Iterator[bytes]:
     """Convert a mix of bytes and extents to non-empty chunks of bytes."""
     for part in parts:
         if isinstance(part, bytes):
@@ -72,7 +72,7 @@ def size_of_tar(sizes: dict[str, int]) -> int:
 
 def stream(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes]:
     """Yield the backup as chunks of bytes. This consumes `files`."""
-    return pieces_of(parts_of(manifest, files))
+    return byte_chunks(parts_of(manifest, files))
 
 
 def parts_of(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes | Extent]:

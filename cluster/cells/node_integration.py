@@ -20,7 +20,7 @@ from aiohttp.typedefs import Handler
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import Keyring, Principal, credential_in
-from cluster.api.endpoint_framework import Endpoint, Served
+from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_of
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.directory_diff import SyncAnswer, SyncRequest
@@ -100,7 +100,7 @@ class CellRuntime:
     # -- requests --------------------------------------------------------------------------------
 
     async def forward(
-        self, request: web.Request, served: Served, who: Principal
+        self, request: web.Request, served: EndpointHandler, who: Principal
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
         if who.rights == {"node"}:

@@ -15,7 +15,7 @@ from multidict import CIMultiDict
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
-from cluster.api.endpoint_framework import Endpoint, Served
+from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_disconnect import ClientLeftError
 from cluster.api.http.forwarding import (
@@ -50,7 +50,7 @@ class Router:
         self.forwarded: Counter[str] = Counter()
 
     async def forward(
-        self, request: web.Request, served: Served, who: Principal
+        self, request: web.Request, served: EndpointHandler, who: Principal
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
         state, endpoint = self._services.raft.state, served.endpoint

@@ -42,7 +42,7 @@ from cluster.machine.event_rules import Rule, Rules
 from cluster.machine.hooks import Hook, Hooks
 from cluster.machine.splits import CancelSplit, EndSplit, Split, SplitOff, splits
 from cluster.machine.splitting.cross_tenant_references import find_crossings
-from cluster.machine.splitting.reducers import found_cell, strangers
+from cluster.machine.splitting.reducers import found_cell, ineligible_tenants
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
@@ -194,7 +194,7 @@ class Splitter:
         if row is None:
             return
         if row.stage == "copying":
-            if row.life != state.first_own_id or strangers(state, row.tenants):
+            if row.life != state.first_own_id or ineligible_tenants(state, row.tenants):
                 log.warning(
                     "The split into %s is cancelled, because this cell was restored or a tenant "
                     "was deleted.", row.cell,

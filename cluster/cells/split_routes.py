@@ -25,7 +25,7 @@ from cluster.machine.cells import CELLS_MAX, HOME, CellName, PutCell
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.splits import BeginSplit, CancelSplit, Split, splits
-from cluster.machine.splitting.reducers import strangers
+from cluster.machine.splitting.reducers import ineligible_tenants
 from quorate.wire.cells import SplitRequest, SplitView
 
 routes = Routes("cells", {"name": CellName})
@@ -102,7 +102,7 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
         )
     if len(tables.cells(raft.state).active()) >= CELLS_MAX:
         raise refusal(Rejected.FULL, about=PutCell(command.cell, ()))
-    if others := strangers(raft.state, command.tenants):
+    if others := ineligible_tenants(raft.state, command.tenants):
         raise refuse(
             "/tenants",
             f"These tenants have no API key or live in another cell: {', '.join(others[:20])}.",

@@ -22,7 +22,7 @@ from msgspec import Meta, Struct
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.api.access.principals import Principal
-from cluster.api.endpoint_framework import Endpoint, Served
+from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
 from cluster.machine import cells as tables
@@ -188,7 +188,7 @@ def is_about_cluster(endpoint: Endpoint) -> bool:
 
 
 async def targets_of(
-    state: State, request: web.Request, served: Served, who: Principal
+    state: State, request: web.Request, served: EndpointHandler, who: Principal
 ) -> list[str]:
     """Return the cells that may answer a request, in the order in which to try them. Raises
     ProblemError if the request would span cells."""

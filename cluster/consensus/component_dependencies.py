@@ -26,7 +26,7 @@ class Shared:
     roster: Roster
 
 
-class Side:
+class RaftComponent:
     """A base class for Raft components, which copies the fields of `Shared` to attributes."""
 
     def __init__(self, shared: Shared) -> None:

@@ -28,7 +28,7 @@ class HostNetwork(Network, Protocol):
     """The network as `Consensus` uses it: `Network` plus start, stop and peer status."""
 
     # Given a peer's id, data folder id and incarnation, returns the reason to reject it, or "".
-    vet: Callable[[str, str, str | None], str]
+    reason_to_refuse: Callable[[str, str, str | None], str]
     # Handles a message that needs no run of the core; returns False for any other message.
     note: Callable[[Received], bool]
     # Called once all messages from one socket read are in the inbox.
@@ -53,7 +53,7 @@ class HostDisk(Disk, Protocol):
     def abandon(self) -> Future[None]: ...
 
 
-class Aside(Protocol):
+class BackgroundRunner(Protocol):
     """Runs work on a frozen copy of the state, such as a forked child, while the loop continues."""
 
     async def run(self, work: BackgroundWork) -> None: ...
@@ -79,7 +79,7 @@ class Host(Protocol):
     async def offload(self, job: Callable[[], T]) -> T:
         """Run a slow call without blocking the event loop."""
 
-    def aside(self) -> Aside: ...
+    def aside(self) -> BackgroundRunner: ...
 
 
 class RealHost:
@@ -104,5 +104,5 @@ class RealHost:
     async def offload(self, job: Callable[[], T]) -> T:
         return await asyncio.to_thread(job)
 
-    def aside(self) -> Aside:
+    def aside(self) -> BackgroundRunner:
         return ForkedChild()

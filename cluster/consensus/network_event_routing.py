@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from .component_dependencies import Shared, Side
+from .component_dependencies import RaftComponent, Shared
 from .log.full_disk_handling import Space
-from .members.rejected_by_peers import Doubts
+from .members.rejected_by_peers import PeerRejections
 from .network.mesh import Connected, Disconnected, Event, Received, Refused
 from .network.message_format import (
     Append,
@@ -41,7 +41,7 @@ from .snapshots.install import Installer
 TERM_LEAP_MAX = 1 << 32
 
 
-class Events(Side):
+class Events(RaftComponent):
     """Dispatches network events. `fail(reason)` stops the node if a peer rejects it permanently."""
 
     def __init__(
@@ -51,7 +51,7 @@ class Events(Side):
         replicator: Replicator,
         reads: Reads,
         acceptor: Acceptor,
-        doubts: Doubts,
+        doubts: PeerRejections,
         space: Space,
         regions: Regions,
         fail: Callable[[str], None],
@@ -74,7 +74,7 @@ class Events(Side):
             VoteReply: election.on_vote_reply,
             HigherTerm: lambda _, message: election.on_higher_term(message),
             TimeoutNow: election.on_timeout_now,
-            NoSpace: space.on_told,
+            NoSpace: space.on_follower_full,
             ReadPing: reads.on_ping,
             ReadPong: reads.on_pong,
             ReadAsk: reads.on_ask,

@@ -52,7 +52,7 @@ class NullPoller:
         return None
 
 
-class Surroundings(Protocol):
+class TimeAndRandomness(Protocol):
     """A source of time and randomness: the real one, or a simulation's."""
 
     def monotonic(self) -> float: ...
@@ -68,10 +68,10 @@ class RealTimeAndRandomness:
     token = staticmethod(os.urandom)
 
 
-_surroundings: Surroundings = RealTimeAndRandomness()
+_surroundings: TimeAndRandomness = RealTimeAndRandomness()
 
 
-def surround(surroundings: Surroundings) -> Surroundings:
+def surround(surroundings: TimeAndRandomness) -> TimeAndRandomness:
     """Replace the clock and randomness for the whole process, and return the previous source."""
     global _surroundings
     before, _surroundings = _surroundings, surroundings

@@ -52,7 +52,7 @@ from .replication.leadership_transfer import give_way, transfer_leadership
 from .safety_guards import Guards
 from .snapshots.file import SnapshotFile
 from .snapshots.install import Installer, align, choose_snapshot, restore_in_background
-from .snapshots.receive import Arrived, SnapshotReceiver
+from .snapshots.receive import SnapshotReceiver, VerifiedSnapshot
 from .snapshots.snapshotter import Snapshotter
 from .snapshots.store import SnapshotStore
 
@@ -198,7 +198,7 @@ class Consensus:
         self._stopped = False
         self._jobs: set[asyncio.Future[None]] = set()
 
-    # Life ----------------------------------------------------------------------------------
+    # Lifecycle -----------------------------------------------------------------------------
 
     async def start(self) -> None:
         """Recover from disk, listen and connect to peers. Raises ConsensusStartError."""
@@ -294,7 +294,11 @@ class Consensus:
         core.regions.placement.meta_of = self._mesh.meta
         if isinstance(self._machine, KnowsRegions):
             core.regions.is_allowed = self._machine.allows_regions
-        self._mesh.vet, self._mesh.note, self._mesh.arrived = core.vet, core.note, self._arrived
+        self._mesh.reason_to_refuse, self._mesh.note, self._mesh.arrived = (
+            core.reason_to_refuse,
+            core.note,
+            self._arrived,
+        )
         self._note_members(core.roster)
         self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
         installer = Installer(core.acceptor, self._machine, self._receiver, store, core.roster)
@@ -644,7 +648,9 @@ class Consensus:
     def _notify_role(self, role: Role, term: int, leader: str | None) -> None:
         asyncio.get_running_loop().call_soon(self._on_role, role, term, leader)
 
-    def _verify(self, job: Callable[[], Arrived], done: Callable[[Arrived], None]) -> None:
+    def _verify(
+        self, job: Callable[[], VerifiedSnapshot], done: Callable[[VerifiedSnapshot], None]
+    ) -> None:
         """Runs a receiver's file work in a thread and brings the result back to the loop."""
 
         async def work() -> None:

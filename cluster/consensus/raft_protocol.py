@@ -23,7 +23,7 @@ from .members.change_safety_rules import Membership
 from .members.current_configuration import Roster
 from .members.member_list import MemberList, first_members
 from .members.refused_connection_messages import IN_DOUBT
-from .members.rejected_by_peers import Doubts
+from .members.rejected_by_peers import PeerRejections
 from .network.mesh import Network, Received
 from .network.message_format import (
     Append,
@@ -56,7 +56,7 @@ from .replication.replicator import Replicator
 from .replication.replies_awaiting_fsync import SendQueue
 from .safety_guards import Guards
 from .snapshots.install import Installer
-from .snapshots.receive import Arrived
+from .snapshots.receive import VerifiedSnapshot
 from .snapshots.store import SnapshotStore
 
 logger = logging.getLogger("quorate.consensus.core")
@@ -127,7 +127,7 @@ class Core:
             self.roster,
         )
         self.space = Space(shared)
-        self.doubts = Doubts(shared)
+        self.doubts = PeerRejections(shared)
         self.election = Election(shared, self.space)
         self.replicator = Replicator(shared, self.space)
         self.space.acked = self.doubts.acked = self.replicator.acked
@@ -387,12 +387,12 @@ class Core:
         self.network.announce_incarnation(self.roster.reported_incarnation)
         self.network.set_peers(self.roster.links if knows_any else self.config.peers)
 
-    def vet(self, node_id: str, folder: str, life: str | None = None) -> str:
+    def reason_to_refuse(self, node_id: str, folder: str, incarnation: str | None = None) -> str:
         """Return the reason to reject a peer, such as a wiped disk or another incarnation, or ""
         (A7)."""
         if not self.guards.on("a7_folder"):
             return ""
-        refusal = self.roster.refusal(self.engine.applied_index, node_id, folder, life)
+        refusal = self.roster.refusal(self.engine.applied_index, node_id, folder, incarnation)
         if refusal in ("other_folder", IN_DOUBT) and self._is_replaying_earlier_generation():
             return ""  # After a failover, all the members in that old log may have new folders.
         return refusal
@@ -425,9 +425,9 @@ class Core:
             request = self.election.request(
                 term, message["last_log_index"], message["last_log_term"]
             )
-            self.send_queue.say(peer, request)
+            self.send_queue.send_when_durable(peer, request)
         elif kind == "response_vote":
-            self.send_queue.say(peer, VoteReply(term))
+            self.send_queue.send_when_durable(peer, VoteReply(term))
         else:
             raise FatalError(
                 f"internal error in the Raft library: the engine sent {kind}, which is an "
@@ -469,7 +469,7 @@ class Core:
 
     # Snapshots -----------------------------------------------------------------------------
 
-    def snapshot_arrived(self, peer: str, arrived: Arrived) -> None:
+    def snapshot_arrived(self, peer: str, arrived: VerifiedSnapshot) -> None:
         if self.halted or self.events.installer is None:
             return
         try:

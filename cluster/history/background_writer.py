@@ -41,7 +41,7 @@ from cluster.machine.effects import Finished
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.queue_and_task_controls import SomeQueues
-from cluster.vitals.throttle_background_threads import AT_ONCE, Pace
+from cluster.vitals.throttle_background_threads import AT_ONCE, ThreadThrottle
 
 if TYPE_CHECKING:
     from cluster.history.reader_threads import Readers
@@ -310,7 +310,7 @@ class History:
         ]
 
     async def totals(
-        self, span_ms: int, since_ms: int, kind: str, pace: Pace = AT_ONCE
+        self, span_ms: int, since_ms: int, kind: str, pace: ThreadThrottle = AT_ONCE
     ) -> dict[hourly_and_daily_totals.Key, hourly_and_daily_totals.Total]:
         """Returns aggregates of the jobs that finished since `since_ms`, from hourly or daily
         buckets. They lag by about half a minute. Raises HistoryError when the file cannot be

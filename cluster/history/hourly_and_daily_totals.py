@@ -22,7 +22,7 @@ import msgspec
 from cluster.history.chunks import search_skip_hashes
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.chunks.weighted_rows_for_aggregation import SAID, Ends, WeightedRows
+from cluster.history.chunks.weighted_rows_for_aggregation import GROUPING_FIELDS, Ends, WeightedRows
 from cluster.history.record_types import HistoryDamagedError
 from cluster.history.retry_and_arrival_totals import RetryTotals, first_due, tries_of
 from cluster.machine.workers.attempt_cost import PAID_MAX, Spent
@@ -33,7 +33,7 @@ TASK_HOURS_KEPT = 15 * 24  # The totals of tasks stay longer, for scaling by the
 # Tags that are not aggregated, because each workflow run and each calling function has its own.
 OWN_TAGS = ("workflow:", "\x1eby=job ")
 READ_CHUNKS = 16  # in one step
-BOOKED_CHUNKS = 64  # chunks per write; each write rewrites the affected hour and day
+CHUNKS_PER_WRITE = 64  # chunks per write; each write rewrites the affected hour and day
 SAMPLES = 64  # durations sampled per group of similar jobs
 STEPS = 4  # histogram buckets per doubling, which gives durations to within 9 %
 COUNT_BITS = 40  # bits per histogram bucket in `spread`
@@ -276,7 +276,7 @@ class Totals:
                         )
             count(WeightedRows(read, self._earlier_ends), sums)
             last, count_of = found[-1][0], count_of + len(found)
-            if count_of < BOOKED_CHUNKS:
+            if count_of < CHUNKS_PER_WRITE:
                 yield None
                 continue
             yield start, last, sums, signed
@@ -314,8 +314,8 @@ class Totals:
 
 
 def signature_of(rows: Chunk) -> bytes | None:
-    ends = rows.stretches(SAID)
-    status, queue, name, tags = (rows.of_each(ends, each) for each in SAID)
+    ends = rows.stretches(GROUPING_FIELDS)
+    status, queue, name, tags = (rows.of_each(ends, each) for each in GROUPING_FIELDS)
     return search_skip_hashes.of(status, queue, name, tags)
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import msgspec
 
 KEPT_MS = 3 * 86_400_000
-CREWS_MAX = 300  # pools per sample; the largest are kept
+WORKER_POOLS_MAX = 300  # pools per sample; the largest are kept
 WAITING_MAX = 100_000  # samples buffered while writing fails
 
 SCHEMA = """
@@ -52,7 +52,7 @@ class WorkerCountHistory:
 
     def add(self, at_ms: int, workers: Mapping[Queues, int]) -> None:
         """Buffers the size of every worker pool at `at_ms`."""
-        largest = sorted(workers.items(), key=lambda crew: -crew[1])[:CREWS_MAX]
+        largest = sorted(workers.items(), key=lambda crew: -crew[1])[:WORKER_POOLS_MAX]
         with self._lock:
             if len(self._waiting) < WAITING_MAX:
                 self._waiting += [WorkerCount(at_ms, *crew) for crew in largest or [((), 0)]]

@@ -34,7 +34,7 @@ from cluster.machine.jobs import lock_handover
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.links import follow_up_immediate_dispatch, job_end_watchers
 from cluster.machine.locks import new_leader
-from cluster.machine.nouns import NOUNS
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.overlap import settle
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.time.forward_jumps import LEAP_MS, with_leap
@@ -48,16 +48,16 @@ from cluster.machine.time.replicated_timers import (
     in_order,
 )
 from cluster.machine.time.timer_handlers import fire
-from cluster.machine.workflows.pausing import go_on
+from cluster.machine.workflows.pausing import start_held_steps
 
-for _name in (name for noun in NOUNS for name in noun.reducers):
+for _name in (name for resource_type in RESOURCE_TYPES for name in resource_type.reducers):
     import_module(f"cluster.machine.{_name}")
 
 _encode = msgspec.msgpack.Encoder().encode
 
 COMMANDS_AT_ONCE = 16  # between yields; a command may take half a millisecond
 FIRED_AT_ONCE = 500
-TOLD_AT_ONCE = 100  # ended jobs between yields; each may start a workflow step
+NOTIFIED_AT_ONCE = 100  # ended jobs between yields; each may start a workflow step
 RARE_EVERY = 16  # the digest covers rarely used tables every 16 entries on average
 # Kinds of timers whose members are independent, so that they can fire in chunks of any size.
 SINGLE = frozenset((BLOCK_DUE, DUE, EXPIRE, DEADLINE, OVERDUE, SCHEDULE))
@@ -225,7 +225,7 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
         if (ids := ended.lazy_ids_at(at)) and not state.tables.watched.has_any(ids):
             at += len(ids)
             continue
-        if at > first and (at - first) % TOLD_AT_ONCE == 0:
+        if at > first and (at - first) % NOTIFIED_AT_ONCE == 0:
             yield
         try:
             yield from job_end_watchers.notify_watchers(state, ended[at], effects)
@@ -335,4 +335,4 @@ def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Steps[
         yield from job_end_watchers.notify_stopped(state, row, finished, effects)
     flow = tables.workflows.by_id.get(row.workflow_id)
     if flow is not None and not tables.stopping.are_of(flow.id):
-        yield from go_on(state, flow, effects)
+        yield from start_held_steps(state, flow, effects)

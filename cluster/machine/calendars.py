@@ -15,8 +15,8 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.column_validation import is_increasing, same_length
 from cluster.machine.base.feature_levels import BASE_LEVEL
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.sorted_dict import Search
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
@@ -184,7 +184,7 @@ def calendars(state: State, after: str, limit: int) -> Search[list[CalendarRow]]
     return found
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="calendar",
     level=BASE_LEVEL,
     tables=(Calendars,),

@@ -21,8 +21,8 @@ from cluster.machine.access.api_keys import Key, KeyId, Opening
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.sign_ons import SignOn, SignOns
 from cluster.machine.base.feature_levels import ISOLATION
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 
@@ -355,7 +355,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     return f"cell {command.name}", {"nodes": row.urls} if row and is_active else None
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="cell",
     level=ISOLATION,
     tables=(Identities, Cells, Placements),

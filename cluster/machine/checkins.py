@@ -21,8 +21,8 @@ from cluster.machine.base.named_resources import (
     forget_named,
     named_refusals,
 )
-from cluster.machine.base.noun import SEALED_GROWTH, Noun
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count, Ms, Plan, key_bucket
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from cluster.machine.time.timestamp_shift import Shift
 
 MESSAGE_CHARACTERS_MAX = 1_000
-TOLD_AGAIN_MS = 600_000  # how long the script from `quorate checkins command` retries
+REPORT_AGAIN_MS = 600_000  # how long the script from `quorate checkins command` retries
 PREFIX = "c:"  # prefix of this table's expiry timers
 
 Text = Annotated[str, Meta(max_length=2_000)]
@@ -136,7 +136,7 @@ def expected(state: State, name: str, due_ms: int, effects: Effects) -> None:
     row = checkins(state).find(name)
     if row is None or key_bucket(row.due_ms) != due_ms:
         return
-    if state.now_ms - row.due_ms > TOLD_AGAIN_MS:
+    if state.now_ms - row.due_ms > REPORT_AGAIN_MS:
         checkins(state).put(replace(row, unheard=True))
 
 
@@ -194,7 +194,7 @@ def record_checkin(state: State, command: HearCheckin, effects: Effects) -> Resu
     return DONE
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="checkin",
     level=RELAYS,
     tables=(Checkins,),

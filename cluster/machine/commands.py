@@ -54,8 +54,8 @@ from cluster.machine.jobs.storage.submit_commands import (
     SubmitMixed,
 )
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.nouns import NOUNS
 from cluster.machine.queue_and_task_controls import SetControl
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.commands import (
     DeleteSchedule,
     FireSchedule,
@@ -76,7 +76,11 @@ from cluster.schedule_timing_types import Count, Ms
 
 INT64_MAX = (1 << 63) - 1
 
-COMMANDS = tuple(each for noun in NOUNS for each in (*noun.commands, *noun.audited))
+COMMANDS = tuple(
+    each
+    for resource_type in RESOURCE_TYPES
+    for each in (*resource_type.commands, *resource_type.audited)
+)
 TAGS: dict[Any, type] = {each.__struct_config__.tag: each for each in COMMANDS}
 assert len(TAGS) == len({*COMMANDS}), f"two commands have one tag; {max(TAGS) + 1} is free"
 if TYPE_CHECKING:

@@ -54,11 +54,11 @@ class Departure(NamedTuple):
     is_lost: bool
 
 
-class Began(RunList[Job]):
+class StartedAttempts(RunList[Job]):
     """The list of jobs that started an attempt in this batch."""
 
     @staticmethod
-    def likeness(fact: Job) -> tuple[SpecRow, int, int]:
+    def similarity_key(fact: Job) -> tuple[SpecRow, int, int]:
         return fact.kind, fact.run_at_ms, fact.started_ms
 
 
@@ -67,7 +67,7 @@ class Ended(RunList[Finished]):
     final state, start time and end time."""
 
     @staticmethod
-    def likeness(fact: Finished) -> tuple[SpecRow, int, int, int]:
+    def similarity_key(fact: Finished) -> tuple[SpecRow, int, int, int]:
         job = fact.job
         return job.kind, job.state, job.started_ms, fact.finished_ms
 
@@ -135,7 +135,7 @@ class Effects(Struct, gc=False):
     jobs_ready: list[JobEntry]  # may be assigned from now on
     # Jobs that left the ready queue without running. One row may represent many similar jobs.
     jobs_withdrawn: list[Job]
-    jobs_assigned: Began
+    jobs_assigned: StartedAttempts
     jobs_finished: Ended
     jobs_stopped: list[tuple[int, int, int]]  # (worker id, job id, attempt) to stop
     jobs_overdue: list[tuple[int, int]]  # (job id, attempt) past its timeout or deadline
@@ -166,7 +166,7 @@ KINDS = Effects.__struct_fields__
 SORTS_MAX = 1_000  # cached combinations of effect kinds
 _columns = attrgetter(*KINDS)
 
-TOLD_AT_ONCE = 5_000  # jobs per call, for a listener that accepts chunks
+NOTIFIED_AT_ONCE = 5_000  # jobs per call, for a listener that accepts chunks
 
 EffectsListener = Callable[[Effects, int], None]
 
@@ -226,9 +226,9 @@ class Listeners:
 
 def _is_long(effects: Effects) -> bool:
     return (
-        len(effects.jobs_ready) > TOLD_AT_ONCE
-        or len(effects.jobs_finished) > TOLD_AT_ONCE
-        or len(effects.jobs_assigned) > TOLD_AT_ONCE
+        len(effects.jobs_ready) > NOTIFIED_AT_ONCE
+        or len(effects.jobs_finished) > NOTIFIED_AT_ONCE
+        or len(effects.jobs_assigned) > NOTIFIED_AT_ONCE
     )
 
 
@@ -237,16 +237,16 @@ def _parts(effects: Effects) -> Iterator[Effects]:
     rest = copy(effects)
     for kind in ("jobs_ready", "jobs_assigned", "jobs_withdrawn", "places_freed", "jobs_finished"):
         all_of_it = getattr(effects, kind)
-        for start in range(0, len(all_of_it), TOLD_AT_ONCE):
+        for start in range(0, len(all_of_it), NOTIFIED_AT_ONCE):
             part = new_effects()
             part.jobs_returning = effects.jobs_returning
-            setattr(part, kind, type(all_of_it)(all_of_it[start : start + TOLD_AT_ONCE]))
+            setattr(part, kind, type(all_of_it)(all_of_it[start : start + NOTIFIED_AT_ONCE]))
             yield part
         setattr(rest, kind, type(all_of_it)())
     yield rest
 
 
-class Asked:
+class SubscribedEffects:
     """A strict view of `Effects` that raises if a listener reads a kind that it did not subscribe
     to. In production the listener would not be called for that kind."""
 
@@ -274,5 +274,25 @@ def ready_rows(effects: Effects) -> Iterator[Job]:
 
 def new_effects() -> Effects:
     return Effects(
-        [], [], Began(), Ended(), [], [], 0, [], [], [], [], [], [], [], [], [], [], [], [], [], []
+        [],
+        [],
+        StartedAttempts(),
+        Ended(),
+        [],
+        [],
+        0,
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
+        [],
     )

@@ -8,8 +8,8 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from cluster.machine.base.feature_levels import ISOLATION, RELAYS
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
-from cluster.machine.base.noun import all_but_name
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
+from cluster.machine.base.resource_type import all_but_name
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.schedule_timing_types import Count, Ms
 from quorate.wire.parsing.nesting_depth import is_too_deep
@@ -84,7 +84,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     return f"rule {command.name}", shown
 
 
-NOUN = named_noun(
+RESOURCE_TYPE = named_resource_type(
     "rule",
     RELAYS,
     Rules,

@@ -5,7 +5,7 @@ snapshot until the cluster reaches that release's level. The level is raised onl
 has announced support for it. Two releases can therefore serve one cluster, and a rollback is
 possible until the level is raised.
 
-A new command or field declares its level in its `Noun`, and a change of behaviour in
+A new command or field declares its level in its `ResourceType`, and a change of behaviour in
 `base.feature_levels`. `tests/machine/test_levels.py` enforces that.
 """
 
@@ -28,25 +28,27 @@ from cluster.machine.base.feature_levels import (
     REPAIRS,
     SHARING,
 )
-from cluster.machine.nouns import NOUNS
+from cluster.machine.resource_types import RESOURCE_TYPES
 
 # The level at which each command may be proposed. RaiseLevel is only proposed among releases that
 # announce levels, and all of those understand it.
 COMMAND_LEVELS: dict[type, int] = {
-    each: noun.level_of(each) for noun in NOUNS for each in (*noun.commands, *noun.audited)
+    each: resource_type.level_of(each)
+    for resource_type in RESOURCE_TYPES
+    for each in (*resource_type.commands, *resource_type.audited)
 }
 # The level of each field that was appended to a command, or to a value in one, after level MANY.
 # Code that sets such a field must check the level, because older releases ignore the field.
 FIELDS: dict[str, int] = {
     name: level
-    for noun in NOUNS
-    for level, names in noun.later.items()
+    for resource_type in RESOURCE_TYPES
+    for level, names in resource_type.later.items()
     for name in names
     if isinstance(name, str)
 }
-# A description of each level that this release knows. A `Noun` may add a level of its own.
+# A description of each level that this release knows. A `ResourceType` may add a level of its own.
 LEVELS: dict[int, str] = {
-    **{noun.level: f"{noun.name}s" for noun in NOUNS},
+    **{resource_type.level: f"{resource_type.name}s" for resource_type in RESOURCE_TYPES},
     **BROUGHT,
 }
 HIGHEST_LEVEL = max(LEVELS)
@@ -96,7 +98,7 @@ class MemberLevels(NamedTuple):
     support: Support | None
 
 
-class Common(NamedTuple):
+class CommonLevels(NamedTuple):
     """The levels that all members of a cluster support."""
 
     willing: int  # the highest level that all members allow; 0: some have not announced theirs

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import ISOLATION, RELAYS
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
-from cluster.machine.base.noun import SEALED_GROWTH
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
+from cluster.machine.base.resource_type import SEALED_GROWTH
 from cluster.machine.event_rules import audited_job
 from cluster.schedule_timing_types import Count, Ms
 
@@ -61,7 +61,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     return f"hook {command.name}", shown
 
 
-NOUN = named_noun(
+RESOURCE_TYPE = named_resource_type(
     "hook",
     RELAYS,
     Hooks,

@@ -22,7 +22,7 @@ from cluster.machine.time.replicated_timers import (
     STOP,
     TimerGroup,
 )
-from cluster.machine.workers.job_requirements import booked
+from cluster.machine.workers.job_requirements import reservations_of
 from cluster.machine.workflows.unique_keys import stored_key
 from cluster.timerwheel import Timer
 
@@ -146,8 +146,8 @@ def _check_names(state: State) -> None:
     running = [job for job in tables.jobs.values() if job.state == lifecycle.RUNNING] + stopping
     held = Counter(subject for job in running for subject, _ in tables.job_keys.asks(job.id))
     assert held == tables.job_keys.running, "the running counts of keys are wrong"
-    taken = booked((job.worker_id, tables.job_keys.wants(job.id)) for job in running)
-    assert taken == tables.job_keys.bookings, "the reserved worker resources are wrong"
+    taken = reservations_of((job.worker_id, tables.job_keys.wants(job.id)) for job in running)
+    assert taken == tables.job_keys.reservations, "the reserved worker resources are wrong"
     specs = Counter(spec.name for spec in tables.specs)
     by_name = Counter(job.kind.spec.name for job in running)
     assert specs == {name: row.specs for name, row in tables.task_names.items()}, "task names"

@@ -18,8 +18,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.sorted_dict import Ordered, Search, names_after
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import DONE, Locked, Rejected, Result
@@ -455,7 +455,7 @@ def lock_circle(state: State, name: str, owner: str) -> list[str]:
     return state.tables.locks.circle(name, owner)
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="lock",
     level=SHARING,
     tables=(Locks,),

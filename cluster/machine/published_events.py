@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.named_resources import forget_named
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import Rejected
 from cluster.schedule_timing_types import Count, Id, Ms
@@ -126,7 +126,7 @@ class Events(Rows[str, Event]):
         assert len(self.by_name) == self._names.total, "the count of kept events is wrong"
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="event",
     level=SHARING,
     tables=(Events,),

@@ -19,8 +19,8 @@ from cluster.machine.access.tenant_task_names import (
     task_owner,
 )
 from cluster.machine.base.feature_levels import REPAIRS
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -65,7 +65,7 @@ class Control(Struct, array_like=True, frozen=True, gc=False):
         return prefix_owner(self.name) if self.kind == "queue" else task_owner(self.name)
 
     @property
-    def says_nothing(self) -> bool:
+    def is_default(self) -> bool:
         return not (self.paused_ms or self.jobs_max or self.note)
 
 
@@ -108,8 +108,8 @@ class Controls(Rows[tuple[str, str], Control]):
             else:
                 names.discard(row.name)
         named = self.queues if row.kind == "queue" else self.tasks
-        self.usage.add(row.owner, (not row.says_nothing) - (row.name in named))
-        if row.says_nothing:
+        self.usage.add(row.owner, (not row.is_default) - (row.name in named))
+        if row.is_default:
             self._rows.pop((row.kind, row.name), None)
             named.pop(row.name, None)
         else:
@@ -147,16 +147,14 @@ class Controls(Rows[tuple[str, str], Control]):
             named = self.queues if kind == "queue" else self.tasks
             assert kind == "queue" or self.paused_own == {n for n in paused if OF_TENANT in n}
             assert {row.name: row for row in rows} == named, f"the index of {kind}s is wrong"
-        assert not any(row.says_nothing for row in self._rows.values()), (
-            "an empty control is stored"
-        )
+        assert not any(row.is_default for row in self._rows.values()), "an empty control is stored"
 
 
 @reduces(SetControl)
 def set_control(state: State, command: SetControl, effects: Effects) -> Result:
     table = state.tables.controls
     old = table.find(command.kind, command.name)
-    if old.says_nothing and not table.usage.has_room(
+    if old.is_default and not table.usage.has_room(
         state, old.owner, 1, limit=CONTROLS_MAX, share=CONTROLS_SHARE
     ):
         return Rejected.FULL
@@ -177,7 +175,7 @@ def _audit_view(state: State, command: SetControl) -> tuple[str, Any]:
     shown = {name: getattr(row, name) for name in row.__struct_fields__[2:]}
     return (
         f"{command.kind} {audited_name(state, command.name)}",
-        None if row.says_nothing else shown,
+        None if row.is_default else shown,
     )
 
 
@@ -190,7 +188,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
             yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="queue",
     level=REPAIRS,
     tables=(Controls,),

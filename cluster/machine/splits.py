@@ -15,8 +15,8 @@ from msgspec import Meta, Struct
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TENANTS_MAX
 from cluster.machine.base.feature_levels import ISOLATION
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.schedule_timing_types import Count, Ms
 
@@ -131,7 +131,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     return f"cell {command.cell}", shown
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="split",
     level=ISOLATION,
     tables=(Splits,),

@@ -53,9 +53,9 @@ from cluster.machine.limits.rate_limiters import Starts
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
-from cluster.machine.nouns import NOUNS
 from cluster.machine.published_events import Events
 from cluster.machine.queue_and_task_controls import Controls
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.run_option_and_workflow_tables import (
     ScheduleLinkTable,
     ScheduleWorkflowTable,
@@ -91,7 +91,11 @@ FIRST_KINDS: tuple[type[AnyTable], ...] = (
     AuditShares, AuditDefinitions, StoppingJobs,
 )  # fmt: skip
 COUNTED_APART = 3  # the first three tables are not part of `rare_counts`
-_LEVELS = {kind: noun.level_of(kind) for noun in NOUNS for kind in noun.tables}
+_LEVELS = {
+    kind: resource_type.level_of(kind)
+    for resource_type in RESOURCE_TYPES
+    for kind in resource_type.tables
+}
 _LATER = sorted(_LEVELS.keys() - {*FIRST_KINDS}, key=lambda kind: (_LEVELS[kind], kind.__name__))
 KINDS = (*FIRST_KINDS, *_LATER)
 MADE_ALONE = [

@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import named
 from cluster.machine.base.feature_levels import ISOLATION
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
 from cluster.machine.base.sorted_dict import Ordered
 from cluster.schedule_timing_types import Count, Ms
 
@@ -84,7 +84,7 @@ def _shown(row: Declaration) -> dict[str, int]:
     return {"version": row.version}
 
 
-NOUN = named_noun(
+RESOURCE_TYPE = named_resource_type(
     "declaration",
     ISOLATION,
     Declarations,

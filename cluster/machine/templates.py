@@ -22,8 +22,8 @@ from cluster.machine.base.named_resources import (
     forget_named,
     named_refusals,
 )
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -305,7 +305,7 @@ def _shown(row: Template) -> dict[str, object]:
     return {"active": row.active, "tags": row.tags, "shared": row.shared}
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="template",
     level=RELAYS,
     tables=(Templates,),

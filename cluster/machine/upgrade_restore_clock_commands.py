@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.api_keys import EndGrace
 from cluster.machine.base.feature_levels import BASE_LEVEL, ISOLATION, REPAIRS, SHARING
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     return "cluster", {"level": state.level, "now_ms": state.now_ms, "grace_until_ms": grace_ms}
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="cluster",
     level=BASE_LEVEL,
     later={

@@ -14,7 +14,7 @@ from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.state import State
 
-CLOSURES_MAX = 1_000  # the newest intervals are kept
+PAUSE_INTERVALS_MAX = 1_000  # the newest intervals are kept
 
 
 class PauseInterval(NamedTuple):
@@ -40,7 +40,7 @@ class PauseIntervals:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._active: dict[Subject, tuple[int, str]] = {}
-        self._ended: deque[PauseInterval] = deque(maxlen=CLOSURES_MAX)
+        self._ended: deque[PauseInterval] = deque(maxlen=PAUSE_INTERVALS_MAX)
         replica.on_effects(self._on_effects, "controls_changed", "limits_changed", "places_freed")
         replica.on_restored(self._load)
 

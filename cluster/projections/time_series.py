@@ -20,7 +20,7 @@ STEP_MS, STEPS = 10_000, 360
 MINUTE_MS, MINUTES = 60_000, 2_880
 QUEUES_MAX = 200  # only the fullest queues get a series
 QUEUE_STEPS = 30  # five minutes
-QUEUES_LOOKED_AT_MAX = 10_000  # with more queues, sampling would stall the event loop
+QUEUES_SCANNED_MAX = 10_000  # with more queues, sampling would stall the event loop
 COUNTS = ("submitted", "completed", "failed", "cancelled", "retries")
 
 
@@ -176,7 +176,7 @@ class TimeSeries:
 
 
 def _waiting_in(state: State) -> dict[str, int]:
-    if views.queue_count(state) > QUEUES_LOOKED_AT_MAX:
+    if views.queue_count(state) > QUEUES_SCANNED_MAX:
         return {}
     fullest = nlargest(QUEUES_MAX, views.queues(state), key=_waiting)
     return {queue.name: _waiting(queue) for queue in fullest}

@@ -77,7 +77,7 @@ class LoopWatch:
         """Return the loop's recent load, from 0 (idle) to 1 (saturated)."""
         return min(self._busy / FULL_SHARE, 1.0)
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start the watchdog. Call this on the loop, once its timers fire. Earlier lag is

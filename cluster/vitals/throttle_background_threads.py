@@ -16,7 +16,7 @@ WORK_S, REST_S = 0.001, 0.01
 RESTS_MAX = 120  # After this many sleeps, the computation runs at full speed.
 
 
-class Pace:
+class ThreadThrottle:
     """Throttles one computation in a thread. `load()` returns the loop's load, from 0 to 1."""
 
     def __init__(self, load: Callable[[], float]) -> None:
@@ -35,4 +35,4 @@ class Pace:
                 until_s = time.monotonic() + WORK_S
 
 
-AT_ONCE = Pace(lambda: 0.0)
+AT_ONCE = ThreadThrottle(lambda: 0.0)

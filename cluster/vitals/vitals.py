@@ -22,8 +22,8 @@ LARGE_BYTES = 64 << 10  # Smaller requests skip the memory check.
 # Memory that a request needs, as multiples of its size: while it is handled, and afterwards.
 WORK_FACTOR, KEPT_FACTOR = 6, 2
 QUEUE_JOB_BYTES = 512  # At this rate, a full queue of the smallest jobs takes half of the memory.
-LOOK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
-LOOK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
+CHECK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
+CHECK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
 
 
 WARN_SHARE = 0.8
@@ -88,7 +88,7 @@ class Vitals:
         elif (begun_s := time.monotonic()) >= self._free_until_s:
             self._free, self._filled = malloc_tuning.free_bytes(), 0
             ended_s = time.monotonic()
-            self._free_until_s = ended_s + LOOK_FACTOR * (ended_s - begun_s)
+            self._free_until_s = ended_s + CHECK_FACTOR * (ended_s - begun_s)
         self.memory.note(used - max(self._free - self._filled * KEPT_FACTOR, 0))
         self._taken = 0
         if self.files.is_warned:
@@ -122,7 +122,7 @@ class Vitals:
             self._taking -= size
             self._taken += size
             self._filled += size
-            if self._taken * KEPT_FACTOR > self.memory.limit * LOOK_SHARE:
+            if self._taken * KEPT_FACTOR > self.memory.limit * CHECK_SHARE:
                 self.check()
 
     def refusal(self, live_jobs: int) -> str | None:

@@ -45,7 +45,7 @@ from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import DUE
 from cluster.machine.views import JobView
-from cluster.machine.workers.job_requirements import PARTS, RESOURCE, suits
+from cluster.machine.workers.job_requirements import PARTS, RESOURCE, meets_requirements
 from cluster.machine.workflows import views as workflow_views
 from cluster.machine.workflows.table import AWAITED, RUNNING, await_key
 from cluster.node import Node
@@ -309,11 +309,13 @@ class MemoryNode(Node):
         """Adds a worker for each set of labels and resources that these jobs require."""
         keys = self.state.tables.job_keys
         for wants in dict.fromkeys(map(keys.wants, job_ids)) if keys.placed else ():
-            if wants is None or any(suits(spec.labels, wants) for spec in self._workers.values()):
+            if wants is None or any(
+                meets_requirements(spec.labels, wants) for spec in self._workers.values()
+            ):
                 continue
             ample = {RESOURCE + name: str(-(-n // PARTS) * 100) for name, n in wants.resources}
             labels = {**ample, **dict(wants.requires)}
-            if suits(labels, wants):
+            if meets_requirements(labels, wants):
                 await self._register(labels)
 
     def take(self, pending: Collection[int]) -> Assignment | None:

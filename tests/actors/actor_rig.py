@@ -14,7 +14,7 @@ from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.proposals.proposer import ENTRIES_IN_FLIGHT_MAX, PATIENCE_S, Proposer
+from cluster.actors.proposals.proposer import ENTRIES_IN_FLIGHT_MAX, IN_FLIGHT_WAIT_S, Proposer
 from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.proposals.submission_merging import Submissions
 from cluster.actors.supervisor import Supervisor
@@ -136,7 +136,7 @@ class Rig:
         answers = []
         for _ in range(ENTRIES_IN_FLIGHT_MAX):
             answers.append(self.proposer.propose(command or DrainWorker(99)))
-            await asyncio.sleep(PATIENCE_S)
+            await asyncio.sleep(IN_FLIGHT_WAIT_S)
         assert len(self.log.pending) == ENTRIES_IN_FLIGHT_MAX
         return answers
 

@@ -13,10 +13,10 @@ import pytest
 from cluster.insight.forecast.model import (
     ENDLESS,
     Answer,
+    JobCohort,
     Kind,
     Limit,
-    Lot,
-    Outlook,
+    ModelInput,
     Part,
     Pool,
     Running,
@@ -35,9 +35,9 @@ def kind(queue: str = "mail", *runs_s: float, **more: Any) -> Kind:
 
 
 def course(kinds: list[Kind], jobs: list[int], slots: int = 40, **more: Any) -> Answer:
-    lots = [Lot(number, count, -1.0 - number) for number, count in enumerate(jobs)]
+    lots = [JobCohort(number, count, -1.0 - number) for number, count in enumerate(jobs)]
     given: dict[str, Any] = {"limits": [], "running": [], "parts": [], "shares": [], **more}
-    return run(Outlook(12 * HOUR_MS, kinds, [Pool("all", slots)], lots=lots, **given))
+    return run(ModelInput(12 * HOUR_MS, kinds, [Pool("all", slots)], lots=lots, **given))
 
 
 def hours(answer: Answer, queue: str = "mail") -> float:

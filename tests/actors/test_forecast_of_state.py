@@ -133,7 +133,7 @@ def test_only_what_comes_every_day_is_expected() -> None:
     assert arrivals.knows_day
     assert sum(expected) == pytest.approx(120)
     assert expected[2 * HOUR : 3 * HOUR] == [20] * HOUR
-    assert usual.habit("mail", "send").runs_ms[0] == pytest.approx(RUN_MS, rel=0.01)
+    assert usual.recent_statistics("mail", "send").runs_ms[0] == pytest.approx(RUN_MS, rel=0.01)
     assert not RunStatistics([], [], NOW_MS).arrivals.knows_day
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from cluster.actors import leader_metrics
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.leader_metrics import Leading
+from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -22,7 +22,7 @@ class Node:
 
     def __init__(self, folder: Path, *, leads: bool = True) -> None:
         self.state, self.ready, self.now_ms, self.leads = State(), ReadyQueues(), 1_000, leads
-        self.leading = Leading(
+        self.leading = LeaderMetrics(
             lambda: self.leads, lambda: self.state, self.ready, lambda: self.now_ms, folder
         )
         self.metrics = Metrics(lambda: self.state, dict)

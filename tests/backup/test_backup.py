@@ -15,7 +15,7 @@ from backup_rig import FLAGS, NODE_A, keep, replayed, write_backup
 
 from cluster.backup import BackupError, Manifest, open_bundle
 from cluster.backup.__main__ import main
-from cluster.backup.job_history_backup import Past
+from cluster.backup.job_history_backup import HistoryRestorer
 from cluster.backup.log_archive import KeptLog
 from cluster.backup.manifest import CHECK, NO_CHECK, STATE, decode_manifest, encode_manifest
 from cluster.backup.restore import load_state
@@ -167,7 +167,7 @@ def test_a_restore_that_fails_leaves_no_folder(
 ) -> None:
     command = [*backup_and_log(tmp_path), "--", *FLAGS, "--data", str(tmp_path / "data")]
     with monkeypatch.context() as broken:
-        broken.setattr(Past, "finish", Mock(side_effect=OSError("no space")))
+        broken.setattr(HistoryRestorer, "finish", Mock(side_effect=OSError("no space")))
         assert main(command) == 1
     assert "no space" in capsys.readouterr().err
     assert not (tmp_path / "data").exists()

@@ -1,8 +1,8 @@
 """The conformance suite: the guarantees that hold for every replicated resource and every route.
 
-Each check discovers its subjects from the declarations of the resources (`NOUNS`) and from the
-OpenAPI document. It returns the faults that it finds, so that one test can require none and another
-can plant one and require that it is found. An exemption is an entry with a written reason.
+Each check discovers its subjects from the declarations of the resources (`RESOURCE_TYPES`) and from
+the OpenAPI document. It returns the faults that it finds, so that one test can require none and
+another can plant one and require that it is found. An exemption is an entry with a written reason.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ def cut_off_network(patch: pytest.MonkeyPatch) -> None:
     async def describe(self: Issuers, sign_on: Any) -> IssuerMetadata:
         return IssuerMetadata(sign_on.issuer, sign_on.issuer, sign_on.issuer, sign_on.issuer)
 
-    patch.setattr(Issuers, "told", describe)  # Otherwise no sign-on could be stored.
+    patch.setattr(Issuers, "metadata_of", describe)  # Otherwise no sign-on could be stored.
     patch.setattr(socket, "getaddrinfo", refuse)
     patch.setattr(socket.socket, "connect", refuse)
 

@@ -20,7 +20,7 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 from cluster.backup.open_compressed_backup import open_bundle
 from cluster.backup.restore import restore
 from cluster.machine.event_rules import Rules
-from cluster.machine.nouns import NOUNS
+from cluster.machine.resource_types import RESOURCE_TYPES
 from quorate import Context, Scheduler, Worker
 
 QUEUE = "work"
@@ -348,7 +348,9 @@ async def continuity_faults(
         await start_worker(QUEUE)
         for work in begun.values():
             await anext(work)
-        empty = {table.section for noun in NOUNS for table in noun.tables} - site.sections().keys()
+        empty = {
+            table.section for resource_type in RESOURCE_TYPES for table in resource_type.tables
+        } - site.sections().keys()
         assert kinds is not KINDS or empty <= UNUSED.keys(), "no kind of work has a row there"
         await workers.aclose()
         await disturb(site)

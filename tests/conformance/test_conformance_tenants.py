@@ -22,9 +22,11 @@ from cluster.machine import invariants
 from cluster.machine.access import tenant_deletion, tenants
 from cluster.machine.base.named_resources import NamedRows
 from cluster.machine.base.tenant_table_shares import Usage
-from cluster.machine.nouns import NOUNS
+from cluster.machine.resource_types import RESOURCE_TYPES
 
-TABLES = {table.section: table for noun in NOUNS for table in noun.tables}
+TABLES = {
+    table.section: table for resource_type in RESOURCE_TYPES for table in resource_type.tables
+}
 MACHINE = "cluster.machine"
 LIMIT, SHARE = 8, 2
 
@@ -306,5 +308,9 @@ async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
 async def test_a_planted_resource_that_outlives_its_tenant_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tenant_deletion, "NOUNS", [noun for noun in NOUNS if noun.name != "hook"])
+    monkeypatch.setattr(
+        tenant_deletion,
+        "RESOURCE_TYPES",
+        [resource_type for resource_type in RESOURCE_TYPES if resource_type.name != "hook"],
+    )
     assert "section hooks names the tenant" in await deletion_faults(site, "plaintenant")

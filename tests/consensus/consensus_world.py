@@ -67,7 +67,7 @@ class ScriptedNetwork:
     def folder(self, peer: str) -> str:
         return self.folders.get(peer, "")
 
-    def life_of(self, peer: str) -> str | None:
+    def incarnation_of(self, peer: str) -> str | None:
         return self.lives.get(peer)
 
     def announce_incarnation(self, life: str) -> None:

@@ -24,7 +24,7 @@ from cluster.consensus.network.message_format import SnapshotChunk
 from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
 from cluster.consensus.snapshots.install import align, choose_snapshot, restore
-from cluster.consensus.snapshots.receive import Arrived, SnapshotReceiver
+from cluster.consensus.snapshots.receive import SnapshotReceiver, VerifiedSnapshot
 from cluster.consensus.snapshots.store import SnapshotStore
 
 CLUSTER = b"c" * 16
@@ -140,7 +140,7 @@ class Rig:
         other.storage.make_folder(other.folder)
         source = self._write_snapshot(other, index, term)
         data = other.storage.read(source.path)
-        arrived: list[Arrived] = []
+        arrived: list[VerifiedSnapshot] = []
         receiver = SnapshotReceiver(
             self.store, lambda job, done: done(job()), lambda peer, found: arrived.append(found)
         )

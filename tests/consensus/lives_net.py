@@ -16,7 +16,7 @@ from consensus_net import CLUSTER, Net, NetNode
 
 from cluster.consensus import ProposalOutcome, Role
 from cluster.consensus.members.member_list import first_members
-from cluster.consensus.members.refused_connection_messages import TOLD
+from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
 from cluster.consensus.network.mesh import Refused
 from cluster.consensus.network.message_format import PROTOCOL, Hello
 from cluster.consensus.snapshots.file import file_name, write_content
@@ -31,7 +31,7 @@ class LivesNode(NetNode):
     def folder(self, peer: str) -> str:
         return self.net.folders.get(peer, "")
 
-    def life_of(self, peer: str) -> str | None:
+    def incarnation_of(self, peer: str) -> str | None:
         return self.net.heard[self.id, peer] if self.epoch(peer) else None
 
     def announce_incarnation(self, life: str) -> None:
@@ -106,8 +106,10 @@ class LivesNet(Net):
             self.disconnect(node.id, peer)
 
     def _refuses(self, node: LivesNode, peer: str) -> bool:
-        reason = node.core.vet(peer, self.folders.get(peer, ""), self.heard[node.id, peer])
-        if reason in TOLD and peer in self.nodes:
+        reason = node.core.reason_to_refuse(
+            peer, self.folders.get(peer, ""), self.heard[node.id, peer]
+        )
+        if reason in REPORTED_REASONS and peer in self.nodes:
             self.nodes[peer].inbox.append(Refused(node.id, reason))
         return bool(reason)
 

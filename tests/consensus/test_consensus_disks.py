@@ -34,7 +34,7 @@ from cluster.consensus.safety_guards import ALL_ON, Guards
 from cluster.consensus.snapshots.file import SnapshotFile, file_name, write_content
 from cluster.consensus.snapshots.forked_child import run_child
 from cluster.consensus.snapshots.install import choose_snapshot
-from cluster.consensus.snapshots.receive import Arrived, SnapshotReceiver
+from cluster.consensus.snapshots.receive import SnapshotReceiver, VerifiedSnapshot
 from cluster.consensus.snapshots.snapshotter import Snapshotter
 from cluster.consensus.snapshots.store import SnapshotStore
 
@@ -345,7 +345,7 @@ class Reception:
     def __init__(self, folder: Path, guards: Guards) -> None:
         folder.mkdir()
         self.store = SnapshotStore(FILES, folder, CLUSTER)
-        self.arrived: list[Arrived] = []
+        self.arrived: list[VerifiedSnapshot] = []
         self.receiver = SnapshotReceiver(
             self.store,
             lambda job, done: done(job()),

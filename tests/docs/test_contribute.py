@@ -1,4 +1,5 @@
-"""The recipe of `contribute.md`, followed to the letter: its files and lines make a new noun."""
+"""The recipe of `contribute.md`, followed to the letter: its files and lines make a new resource
+type."""
 
 from __future__ import annotations
 
@@ -15,8 +16,8 @@ from cluster.machine.commands import TAGS
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/understand/contribute.md").read_text(encoding="utf-8")
-NOUN = Path(__file__).with_name("noun")
-FILE = re.compile(r"\[`(\S+)`\]\(\.\./\.\./tests/docs/noun/\1\)")
+RESOURCE_TYPE = Path(__file__).with_name("resource_type")
+FILE = re.compile(r"\[`(\S+)`\]\(\.\./\.\./tests/docs/resource_type/\1\)")
 LINE = re.compile(r"^\| `(\S+\.py)` \| `(.+)` \|$", re.MULTILINE)
 # Before which line those of the page go, by their first word.
 PLACES = {
@@ -53,7 +54,7 @@ sys.exit(asyncio.run(use(Path(sys.argv[1]))))
 
 
 @pytest.mark.e2e
-def test_four_files_and_four_lines_make_a_noun(tmp_path: Path) -> None:
+def test_four_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     for package in ("cluster", "quorate"):
         shutil.copytree(
@@ -63,7 +64,7 @@ def test_four_files_and_four_lines_make_a_noun(tmp_path: Path) -> None:
     assert (len(files), len(lines)) == (4, 4)
     for name in files:
         assert not (copy / name).exists()
-        text = (NOUN / name).read_text(encoding="utf-8")
+        text = (RESOURCE_TYPE / name).read_text(encoding="utf-8")
         free = re.sub(r"tag=13(\d)", lambda tag: f"tag={max(TAGS) + 1 + int(tag[1])}", text)
         (copy / name).write_text(free, encoding="utf-8")
     for name, line in lines:

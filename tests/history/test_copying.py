@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 from history_rig import ended, job
 
-from cluster.backup.job_history_backup import Past, read_history, write_history
+from cluster.backup.job_history_backup import HistoryRestorer, read_history, write_history
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History
 from cluster.history.chunks import merging
@@ -94,7 +94,7 @@ async def test_a_backup_has_the_history_but_for_what_lives_in_its_state(
         await write_history(history, 99, file, as_stored=as_stored)
         assert {row.job_id for rows in read_history(file) for row in rows} == {*range(1, 201)}
         file.seek(0)
-        past = Past(tmp_path / "restored.sqlite")
+        past = HistoryRestorer(tmp_path / "restored.sqlite")
         past.read(file, cast(Any, state))
     past.finish(99, [])
     past.close()

@@ -16,13 +16,18 @@ from cluster.history import FinishedJob, History, HistoryError, PastAttempt, Pas
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.transfer import send_and_receive_thread as exchanging
 from cluster.history.transfer.gaps import Gap, LogPlace
-from cluster.history.transfer.send_and_receive_thread import LackingError
-from cluster.history.transfer.transfer_message import ROWS_MAX, Piece, PieceCodec, PieceError
+from cluster.history.transfer.send_and_receive_thread import RangeMissingError
+from cluster.history.transfer.transfer_message import (
+    ROWS_MAX,
+    TransferCodec,
+    TransferMessage,
+    TransferMessageError,
+)
 from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE
 
 DAY_MS = 86_400_000
-SEAL = PieceCodec("c1", "a secret of this cluster")
+SEAL = TransferCodec("c1", "a secret of this cluster")
 ENTRIES = 300
 
 
@@ -205,7 +210,7 @@ async def test_a_damaged_piece_is_refused_and_nothing_of_it_is_written(
     start = target.lacks[0].start
     sealed = bytearray(await source.exchange.offer(SEAL, start, ENTRIES + 1, 0))
     sealed[where] ^= 0x10
-    with pytest.raises(PieceError, match="is damaged"):
+    with pytest.raises(TransferMessageError, match="is damaged"):
         await target.exchange.take(SEAL, start, bytes(sealed))
     assert await target.list() == []
     assert target.lacks[0].start == start
@@ -217,15 +222,15 @@ async def test_a_piece_of_another_cluster_secret_or_place_is_refused(nodes: Node
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
     for seal in (
-        PieceCodec("c2", "a secret of this cluster"),
-        PieceCodec("c1", None),
-        PieceCodec("c1", "other"),
+        TransferCodec("c2", "a secret of this cluster"),
+        TransferCodec("c1", None),
+        TransferCodec("c1", "other"),
     ):
         foreign = await source.exchange.offer(seal, LogPlace(1), 50, 0)
-        with pytest.raises(PieceError, match="another cluster's"):
+        with pytest.raises(TransferMessageError, match="another cluster's"):
             await target.exchange.take(SEAL, LogPlace(1), foreign)
     elsewhere = await source.exchange.offer(SEAL, LogPlace(60), 90, 0)
-    with pytest.raises(PieceError, match="covers other log entries"):
+    with pytest.raises(TransferMessageError, match="covers other log entries"):
         await target.exchange.take(SEAL, LogPlace(1), elsewhere)
     assert await target.list() == []
 
@@ -347,9 +352,9 @@ async def test_what_a_peer_lacks_itself_it_does_not_give(nodes: Nodes) -> None:
     await fed(peer, {index: rows for index, rows in entries.items() if index <= 100})
     await skipped_to(peer, 200)
     await fed(peer, {index: rows for index, rows in entries.items() if index > 200})
-    with pytest.raises(LackingError, match="lacks log entry 150"):
+    with pytest.raises(RangeMissingError, match="lacks log entry 150"):
         await peer.exchange.offer(SEAL, LogPlace(150), 300, 0)
-    with pytest.raises(LackingError):
+    with pytest.raises(RangeMissingError):
         await peer.exchange.offer(SEAL, LogPlace(ENTRIES + 2), 900, 0)
     sealed = await peer.exchange.offer(SEAL, LogPlace(90), 300, 0)
     assert SEAL.open(sealed).end <= LogPlace(101)  # and not a step beyond
@@ -413,7 +418,7 @@ async def test_a_piece_with_rot_in_it_is_not_given(nodes: Nodes) -> None:
     db.execute("UPDATE chunk SET rows = substr(rows, 2) WHERE id = 1")
     db.commit()
     db.close()
-    with pytest.raises(LackingError, match="lacks log entry"):
+    with pytest.raises(RangeMissingError, match="lacks log entry"):
         await source.exchange.offer(SEAL, LogPlace(first), ENTRIES + 1, 0)
     assert [gap.entries for gap in source.lacks] == [(first, last)]
     assert await source.exchange.offer(SEAL, LogPlace(last + 1), ENTRIES + 1, 0)
@@ -453,4 +458,4 @@ async def test_the_steps_of_functions_come_with_their_jobs(nodes: Nodes) -> None
 
 def test_pieces_of_earlier_releases_are_read() -> None:
     earlier = msgspec.msgpack.encode([1, 0, 2, 0, 0, 0, [], []])
-    assert msgspec.msgpack.decode(earlier, type=Piece).steps == []
+    assert msgspec.msgpack.decode(earlier, type=TransferMessage).steps == []

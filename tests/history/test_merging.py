@@ -21,7 +21,7 @@ from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.record_types import HistoryError, Query
 from cluster.history.sqlite_store import Store
 from cluster.history.transfer import message_builder as cutting
-from cluster.history.transfer.transfer_message import PieceCodec
+from cluster.history.transfer.transfer_message import TransferCodec
 
 HOUR_MS = 3_600_000
 NOW_MS = 1_700_000_000_000
@@ -212,7 +212,7 @@ async def test_a_peer_goes_on_fetching_while_chunks_are_merged(
 ) -> None:
     monkeypatch.setattr(cutting, "ROWS_MAX", 30)
     source, target = (History.open(tmp_path / name / "h.sqlite", 0) for name in ("a", "b"))
-    rng, seal = random.Random(3), PieceCodec("c1", None)
+    rng, seal = random.Random(3), TransferCodec("c1", None)
     jobs = rng.sample(range(1, 9_000), 2 * STRETCH)
     for index, job_id in enumerate(jobs, 1):
         source.add(index, lot([some_job(rng, job_id, index, 300)]))

@@ -18,25 +18,25 @@ from cluster.machine.durable.step_journal import (
     CloseMailbox,
     Function,
     GiveBack,
+    JournalOperation,
     Leave,
     Publish,
     Record,
     Renew,
     Reply,
     Save,
-    Says,
     Wait,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import LinkedGroup
-from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import MAILBOX
 from cluster.machine.state import State
 
 
 def function(state: State, m: Move) -> c.Command:
     """What the functions of some running jobs say, mostly in the right order."""
-    moves: list[Says | Begin] = []
+    moves: list[JournalOperation | Begin] = []
     if m.b == 6:
         moves.append(Begin(0, 0, 0, (Record(b'"s"', m.c % 4, b"1", m.d % 2),)))
     running = [job for job in state.tables.jobs.values() if job.state == lifecycle.RUNNING]
@@ -86,7 +86,7 @@ def mailbox(state: State, m: Move) -> c.Command:
         box = state.tables.mailboxes.by_job.get(job.id)
         message_id = next(iter(box.received), 0) if box else 0
         receive = Await(*who, Wait(who[2], b'"r"', later(state, m.d), (MAILBOX + topic,)))
-        moves: list[Says] = [
+        moves: list[JournalOperation] = [
             Reply(*who, message_id, b"1" * (1 + m.d), m.d == 7), Publish(*who, topic, b"1" * m.a),
             CloseMailbox(*who), GiveBack(*who, message_id, m.d % 3 * (m.a % 2)), *[receive] * 4,
         ]  # fmt: skip

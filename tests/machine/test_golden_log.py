@@ -71,7 +71,7 @@ from cluster.machine.jobs.links.commands import (
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.published_events import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.schedules.commands import (
     CancelBackfill,

@@ -46,7 +46,7 @@ def structs_of(kind: Any, found: dict[str, type[msgspec.Struct]]) -> dict[str, A
 
 
 def test_no_command_joins_a_level_that_releases_know() -> None:
-    """A new one gets the next level: the one of its noun, or in what came `later`."""
+    """A new one gets the next level: the one of its resource type, or in what came `later`."""
     assert set(COMMAND_LEVELS) == set(get_args(c.Command))
     assert [*sorted(feature_level_support.LEVELS)] == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
     known = json.loads((Path(__file__).parent / "golden" / "levels-9.json").read_text())

@@ -9,7 +9,7 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import ISOLATION
-from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import ENDED_KEPT_MS
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State

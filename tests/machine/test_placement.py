@@ -15,7 +15,7 @@ from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants, amount_of, has, suits
+from cluster.machine.workers.job_requirements import Wants, amount_of, has, meets_requirements
 
 SEEDS = int(os.environ.get("LIMIT_SEEDS", "16"))
 NAMES = {
@@ -34,7 +34,7 @@ def check(state: State, started: list[int]) -> int:
             continue
         placed += 1
         worker = tables.workers[job.worker_id]
-        assert suits(worker.spec.labels, wants)
+        assert meets_requirements(worker.spec.labels, wants)
         for name, _ in wants.resources:
             others = [tables.job_keys.wants(each) for each in worker.running]
             taken = sum(dict(each.resources).get(name, 0) for each in others if each is not None)
@@ -62,5 +62,5 @@ def test_nothing_is_oversubscribed(part: int) -> None:
 def test_amounts_are_read_alike_everywhere() -> None:
     told = {"2": 2_000, "0.5": 500, "1.25": 1_250, "-1": 0, "many": 0, "1.2345": 0, "": 0, "٣": 0}
     assert {text: amount_of(text) for text in told} == told
-    assert suits({"resource.cpu": "0.5"}, Wants((("cpu", 500),)))
-    assert not suits({"resource.cpu": "0.5"}, Wants((("cpu", 501),)))
+    assert meets_requirements({"resource.cpu": "0.5"}, Wants((("cpu", 500),)))
+    assert not meets_requirements({"resource.cpu": "0.5"}, Wants((("cpu", 501),)))

@@ -13,7 +13,7 @@ from cluster.machine.apply import FIRED_AT_ONCE, apply, apply_in_steps
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
-from cluster.machine.effects import TOLD_AT_ONCE, Effects, Listeners
+from cluster.machine.effects import NOTIFIED_AT_ONCE, Effects, Listeners
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import LETTERS_AT_ONCE
@@ -123,7 +123,7 @@ def test_thousands_of_jobs_that_are_cancelled_together_let_others_run() -> None:
 
 
 def test_thousands_of_ended_jobs_are_told_in_turns_and_in_parts() -> None:
-    state, listeners, count = State(), Listeners(), 2 * TOLD_AT_ONCE + 1
+    state, listeners, count = State(), Listeners(), 2 * NOTIFIED_AT_ONCE + 1
     listeners.add(print, ())
     listeners.add(repr, ("jobs_finished", "jobs_ready"), in_parts=True)
     apply(state, c.Batch(1, 1_000, [c.SubmitJobs([c.JobGroup(SPEC, [b""] * count)])]))
@@ -136,7 +136,7 @@ def test_thousands_of_ended_jobs_are_told_in_turns_and_in_parts() -> None:
     assert turns[::2] == [None] * (len(turns) // 2)
     (first, whole), *others = filter(None, turns)
     assert (first[0].listener, whole) == (print, effects)
-    assert max(len(part.jobs_finished) for _, part in others) == TOLD_AT_ONCE
+    assert max(len(part.jobs_finished) for _, part in others) == NOTIFIED_AT_ONCE
     assert [end for _, part in others for end in part.jobs_finished] == effects.jobs_finished
     assert [job for _, part in others for job in part.jobs_withdrawn] == effects.jobs_withdrawn
 

@@ -16,7 +16,7 @@ from cluster.machine.state import State
 
 def test_one_request_raises_the_nearest_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two jobs at the end of one chain: together they have the bound of one command."""
-    monkeypatch.setattr(dependencies_and_callbacks, "HURRIED_MAX", 3)
+    monkeypatch.setattr(dependencies_and_callbacks, "PRIORITY_RAISES_MAX", 3)
     state = State()
 
     def submit(*chain: tuple[int, int]) -> None:

@@ -28,7 +28,7 @@ class Refund:
 
 @pytest.fixture
 async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
-    monkeypatch.setattr(asking, "LOOK_S", 0.05)
+    monkeypatch.setattr(asking, "CHECK_INTERVAL_S", 0.05)
     monkeypatch.setattr(wire, "REMIND_SECONDS_MIN", 0)
     async with local_node(dashboard_url="https://jobs.example") as url:
         scheduler = Scheduler(url, retry_seconds=10)

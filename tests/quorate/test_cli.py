@@ -16,7 +16,7 @@ import pytest
 from fake_cluster import FakeCluster, StartWorker
 from observed_nodes import ObservedNode, Request
 
-from cluster.actors.history.member_removal_check import Risk
+from cluster.actors.history.member_removal_check import HistoryAtRisk
 from cluster.consensus import MembershipError
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate import Client, JobRequest
@@ -206,13 +206,13 @@ async def test_cluster_views(fake: FakeCluster, start_worker: StartWorker) -> No
 
 
 @pytest.fixture
-def at_risk(observed: ObservedNode, monkeypatch: pytest.MonkeyPatch) -> list[Risk]:
+def at_risk(observed: ObservedNode, monkeypatch: pytest.MonkeyPatch) -> list[HistoryAtRisk]:
     """Gives the node three peers. The list has what the next checks before a removal find."""
-    node, risks = observed.api.node, list[Risk]()
+    node, risks = observed.api.node, list[HistoryAtRisk]()
     for number in (1, 2, 3):
         node.log.add_peer(f"n:{number}")
 
-    async def risk_without(member_id: str) -> Risk | None:
+    async def risk_without(member_id: str) -> HistoryAtRisk | None:
         return risks.pop(0) if risks else None
 
     monkeypatch.setattr(node.services.holders, "risk_without", risk_without)
@@ -260,11 +260,11 @@ async def test_members_come_and_go(
 
 
 async def test_a_member_stays_until_the_others_have_its_finished_jobs(
-    observed: ObservedNode, at_risk: list[Risk], capsys: pytest.CaptureFixture[str]
+    observed: ObservedNode, at_risk: list[HistoryAtRisk], capsys: pytest.CaptureFixture[str]
 ) -> None:
     log, cluster = observed.api.node.log, partial(typed, capsys, observed.urls, "cluster")
     observed.on_answered = lambda _: log.add_peer("n:4")  # It votes at once, within any timeout.
-    at_risk += [Risk([(1, last)], answers=True) for last in (200, 200, 150, 50)]
+    at_risk += [HistoryAtRisk([(1, last)], answers=True) for last in (200, 200, 150, 50)]
     removed = await cluster("remove", "n:1")
     assert (removed.code, at_risk) == (0, [])
     waiting, *progress = removed.err.splitlines()
@@ -273,10 +273,10 @@ async def test_a_member_stays_until_the_others_have_its_finished_jobs(
         "quorate: the other nodes have fetched 25 % of the history",
         "quorate: the other nodes have fetched 75 % of the history",
     ]
-    at_risk += [Risk([(1, 200)], answers=True)] * 1_000
+    at_risk += [HistoryAtRisk([(1, 200)], answers=True)] * 1_000
     slow = await cluster("replace", "n:2", "n:4", "--timeout", "0.2")
     assert (slow.code, "only n:2 has" in slow.err, "n:2" in log.standings) == (1, True, True)
-    at_risk[:] = [Risk([(1, 200)], answers=False)] * 2
+    at_risk[:] = [HistoryAtRisk([(1, 200)], answers=False)] * 2
     lost = await cluster("remove", "n:2")
     assert (lost.code, lost.err.count("\n"), "n:2" in log.standings) == (1, 1, True)
     assert lost.err.startswith("quorate: n:2 does not answer")

@@ -230,7 +230,7 @@ async def test_nothing_is_kept_of_what_comes_too_late(
 ) -> None:
     """Whatever is said of a job that has ended is refused or passed over, but by the log."""
     monkeypatch.setattr(backup_scheduler, "FLUSH_S", 0.05)
-    monkeypatch.setattr(backup_scheduler, "LOOK_S", 0.05)
+    monkeypatch.setattr(backup_scheduler, "CHECK_INTERVAL_S", 0.05)
     own = {"encryption_key": f"default={FIRST}", "backup_folder": tmp_path / "backups"}
     async with (
         local_node(tmp_path / "data", **own) as url,

@@ -228,5 +228,5 @@ def test_a_thread_rests_as_the_loop_is_busy_and_not_for_ever(
     rests_s: list[float] = []
     clock = SimpleNamespace(monotonic=count().__next__, sleep=rests_s.append)
     monkeypatch.setattr(pace, "time", clock)
-    assert [*pace.Pace(lambda: load).of(range(1_000))] == [*range(1_000)]
+    assert [*pace.ThreadThrottle(lambda: load).of(range(1_000))] == [*range(1_000)]
     assert rests_s == ([pace.REST_S * load] * pace.RESTS_MAX if load else [])

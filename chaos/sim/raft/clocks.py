@@ -35,7 +35,8 @@ class NodeClock:
 
 
 class SimSurroundings:
-    """`pin.Surroundings` of all nodes at once: each reads its own clock, all share one chance."""
+    """`pin.TimeAndRandomness` of all nodes at once: each reads its own clock, all share one
+    chance."""
 
     def __init__(self, loop: NodeLoop, rng: Random) -> None:
         self._loop = loop

@@ -20,7 +20,7 @@ from cluster.consensus.log.disk_writer_thread import GroupCommit, is_small
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.public_types import ConsensusConfig, SnapshotError
 from cluster.consensus.snapshots.forked_child import BackgroundWork
-from cluster.consensus.snapshots.receive import Arrived
+from cluster.consensus.snapshots.receive import VerifiedSnapshot
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life
@@ -272,7 +272,7 @@ class SimHost:
         if self._life.is_over:
             raise asyncio.CancelledError
         result = job()
-        if pace.stall_s and isinstance(result, Arrived):
+        if pace.stall_s and isinstance(result, VerifiedSnapshot):
             machine.pause()
             machine.world.loop.call_later(pace.stall_s, machine.resume, context=NOBODY)
             await asyncio.sleep(0)

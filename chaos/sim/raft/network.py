@@ -13,7 +13,7 @@ from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
-from cluster.consensus.members.refused_connection_messages import TOLD
+from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
 from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received, Refused
 from cluster.consensus.network.message_format import (
     EMPTY,
@@ -124,7 +124,9 @@ class End:
         self.cluster_id = b""
         self.folder_id = ""
         self.own_life = ""
-        self.vet: Callable[[str, str, str | None], str] = lambda node_id, folder_id, life: ""
+        self.reason_to_refuse: Callable[[str, str, str | None], str] = (
+            lambda node_id, folder_id, life: ""
+        )
         self.note: Callable[[Received], bool] = lambda event: False
         self.arrived = wake
 
@@ -183,7 +185,7 @@ class End:
         link = self._links.get(peer)
         return link.other(self).folder_id if link is not None else ""
 
-    def life_of(self, peer: str) -> str | None:
+    def incarnation_of(self, peer: str) -> str | None:
         link = self._links.get(peer)
         return link.lives[peer] if link is not None else None
 
@@ -201,7 +203,7 @@ class End:
         )
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
-        """Everybody is connected with everybody here; who is refused decides `vet`."""
+        """Everybody is connected with everybody here; who is refused decides `reason_to_refuse`."""
         for link in list(self._links.values()):
             if not self._judge(link):
                 self.down(link)
@@ -209,7 +211,7 @@ class End:
     def _judge(self, link: Link) -> bool:
         """As `Mesh.judge`: some are told why they are refused."""
         other = link.other(self)
-        reason = self.vet(other.life.id, other.folder_id, link.lives[other.life.id])
+        reason = self.reason_to_refuse(other.life.id, other.folder_id, link.lives[other.life.id])
         if reason:
             self._fabric.refuse(link, other, self.life.id, reason)
         return not reason
@@ -372,7 +374,7 @@ class Fabric:
         self._dial_later(link.ends[0].life.id, link.ends[1].life.id)
 
     def refuse(self, link: Link, other: End, judge: str, reason: str) -> None:
-        if reason in TOLD:
+        if reason in REPORTED_REASONS:
             delay_s = self.latency_s(judge, other.life.id)
             self.loop.call_later(delay_s, other.refused, judge, reason, context=other.life.context)
         self.reset(link)

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 AT_ONCE = 500
 
-LOOK_S = 5.0
+CHECK_INTERVAL_S = 5.0
 OVERLAP_MS = 1_000  # An entry is applied slightly later than its timestamp.
 REST, REST_S_MAX = 50, 60.0  # Pause for REST times the CPU time of a round, up to REST_S_MAX.
 
@@ -140,7 +140,7 @@ class AlertWatch(Actor):
     async def on_start(self) -> None:
         self._calm.clear()
         self._evaluated_ms = self._led_since_ms = self._now_ms()
-        self._schedule_check(LOOK_S)
+        self._schedule_check(CHECK_INTERVAL_S)
 
     def _schedule_check(self, seconds: float) -> None:
         self._call_in(seconds, self.tell, "look")
@@ -155,7 +155,7 @@ class AlertWatch(Actor):
             pass  # The next round finds out whether the proposal was committed.
         finally:
             took_s = time.thread_time() - start_s
-            self._schedule_check(max(LOOK_S, min(REST * took_s, REST_S_MAX)))
+            self._schedule_check(max(CHECK_INTERVAL_S, min(REST * took_s, REST_S_MAX)))
 
     async def evaluate(self) -> None:
         """Evaluate every alert once."""

@@ -38,7 +38,7 @@ MESSAGE = JobSpec(
 )
 PAGING: tuple[str, ...] = ("pagerduty",)  # The kinds of channels that page people.
 KINDS = ("webhook", "slack", "email", *PAGING)
-TOLD_MAX = 100  # Channels per incident.
+REPORTED_MAX = 100  # Channels per incident.
 # Above EACH_MAX simultaneous messages of one alert, one summary names up to NAMED_MAX subjects.
 EACH_MAX, NAMED_MAX = 5, 20
 TEXT_CHARACTERS_MAX = 2_000
@@ -159,7 +159,7 @@ def _move(
     `kinds`."""
     messages, incident = None, turn.incident
     told = alert.notify if incident is None else (*incident.told, *alert.notify)
-    told = tuple(dict.fromkeys(told))[:TOLD_MAX]
+    told = tuple(dict.fromkeys(told))[:REPORTED_MAX]
     # Send the resolution to every channel that got the alert, even if the alert no longer lists it.
     known = state.tables.channels.by_name
     names = told if turn.to == "over" else alert.notify

@@ -42,7 +42,7 @@ from quorate.wire.frames.from_node import Assignment
 LANE_MAX = 10  # Messages per lane. Further messages are deferred.
 
 Deliver = Callable[[Assignment], Awaitable[NotSent | None]]
-PutOff = Callable[[Sequence[Assignment], NotSent | None], Awaitable[None]]
+Defer = Callable[[Sequence[Assignment], NotSent | None], Awaitable[None]]
 
 SLOTS = 100
 WAIT_S = 2.0
@@ -62,7 +62,7 @@ class Lanes:
     after such an error or because their lane is full.
     """
 
-    def __init__(self, deliver: Deliver, put_off: PutOff) -> None:
+    def __init__(self, deliver: Deliver, put_off: Defer) -> None:
         self._deliver = deliver
         self._defer = put_off
         self._waiting: dict[str, deque[Assignment]] = {}

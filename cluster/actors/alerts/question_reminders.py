@@ -22,7 +22,7 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.raft_state import RaftState
 
-LOOK_S = 1.0
+CHECK_INTERVAL_S = 1.0
 AT_ONCE = 500  # Questions per check. The rest wait for the next check.
 
 
@@ -39,7 +39,7 @@ class QuestionNotifier(Actor):
         self._schedule_check()
 
     def _schedule_check(self) -> None:
-        self._call_in(LOOK_S, self.tell, "look")
+        self._call_in(CHECK_INTERVAL_S, self.tell, "look")
 
     async def receive(self, message: Any) -> None:
         try:

@@ -29,7 +29,7 @@ NOTE_PART, NOTE_MIN_MS = 0.02, 10_000
 RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
 WHY_CHARACTERS_MAX = 300
-TELL_MS = 30_000  # After a failover, check-in clients retry within this time.
+REPORT_GRACE_MS = 30_000  # After a failover, check-in clients retry within this time.
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
@@ -45,7 +45,7 @@ class Measures:
         self._ended = ended
         self._now_ms = now_ms
         self._before_ms = before_ms
-        self.led_since_ms = -TELL_MS
+        self.led_since_ms = -REPORT_GRACE_MS
         self.baselines: Mapping[Subject, Baseline] | None = None  # None while they are unknown.
 
     def names(self, alert: Alert) -> list[str]:
@@ -277,7 +277,7 @@ class Measures:
     def _may_retry_soon(self, row: Checkin) -> bool:
         """Return whether the check-in may be late only because there was no leader. In that case
         its client will retry shortly."""
-        if self._now_ms >= self.led_since_ms + TELL_MS or row.due_ms >= self.led_since_ms:
+        if self._now_ms >= self.led_since_ms + REPORT_GRACE_MS or row.due_ms >= self.led_since_ms:
             return False
         return row.condition(self._now_ms) in ("late", "overrunning")
 

@@ -23,11 +23,11 @@ from cluster.machine.feature_level_support import is_known
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.workers.job_requirements import release_of, with_release
-from cluster.machine.workers.requirement_checks import Places
+from cluster.machine.workers.requirement_checks import RequirementChecker
 from cluster.raft_state import RaftState
 
-LOOKS = 60  # Checks per waiting period.
-LOOK_S_MIN = 0.25
+CHECKS = 60  # Checks per waiting period.
+CHECK_INTERVAL_S_MIN = 0.25
 JOBS_AT_ONCE = 1_000
 
 Kind = tuple[str, str, str]  # (queue, task, release)
@@ -54,7 +54,7 @@ class ReleaseWatch(Actor):
         self._schedule_check()
 
     def _schedule_check(self) -> None:
-        self._call_in(max(self._wait_s / LOOKS, LOOK_S_MIN), self.tell, "look")
+        self._call_in(max(self._wait_s / CHECKS, CHECK_INTERVAL_S_MIN), self.tell, "look")
 
     async def receive(self, message: Any) -> None:
         if self._ready.has_placed and is_known(ExpireOfRelease, self._raft.feature_level):
@@ -73,7 +73,7 @@ class ReleaseWatch(Actor):
                 continue
             await slices.step()
             kind = (*lane.key, release)
-            places = Places(self._raft.state, *lane.key)
+            places = RequirementChecker(self._raft.state, *lane.key)
             wanted = with_release(None, release)
             if wanted is None or not places.find(wanted)[0]:
                 continue

@@ -45,7 +45,7 @@ TAKEN_AT_ONCE = 2_000  # Jobs taken before yielding to the event loop.
 ASSIGNING_MAX = 4_000  # Assignments in flight. Further jobs stay in their queues, in order.
 ASSIGNING_JOBS_MAX = 10_000  # Jobs in those assignments, whose results may all arrive at once.
 GIVEN_AT_ONCE = 1_000  # Jobs sent to workers before yielding to the event loop.
-LOOK_AGAIN_MS = 1_000  # How often to check again while an overload holds jobs back.
+RECHECK_MS = 1_000  # How often to check again while an overload holds jobs back.
 
 
 class Dispatcher(Actor):
@@ -150,7 +150,7 @@ class Dispatcher(Actor):
         try:
             self._ready.begin_round(self._raft.now_ms)
             await self._round()
-            later_ms = self._raft.now_ms + LOOK_AGAIN_MS if is_overloaded else 0
+            later_ms = self._raft.now_ms + RECHECK_MS if is_overloaded else 0
             opening = (
                 self._room.opens_ms, self._ready.opens_ms, self._placement.opens_ms,
                 self._quarantine.opens_ms, later_ms,
@@ -187,7 +187,7 @@ class Dispatcher(Actor):
             is_behind = self._placement.is_behind
             if not (found or alone or is_behind):
                 return
-            shares = alone + self._quarantine.sift(found)
+            shares = alone + self._quarantine.separate_suspects(found)
             if not shares and not is_behind:
                 # Only quarantined jobs were found. The next pass takes the jobs behind them.
                 continue

@@ -123,7 +123,7 @@ class PoolIndex:
         pool.many = self
         if pool.any_queue:
             self._anywhere[pool] = None
-        pool.serve_anew()
+        pool.discard_cached_lanes()
         self._freed[pool] = None
 
     def remove(self, pool: Pool) -> None:

@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.machine.workers.job_requirements import Wants, suits
+from cluster.machine.workers.job_requirements import Wants, meets_requirements
 from cluster.raft_state import RaftState
 
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 MISSES_MAX, AGAIN_MS = 3, 10_000  # After MISSES_MAX failed reservations, pause for AGAIN_MS.
 
 
@@ -79,7 +79,7 @@ class ReservedWorkers:
         """Queue the lane for a reservation, behind the lanes that already qualify."""
         if (head := lane.head()) is not None and lane not in self._queued:
             self._queued[lane] = None
-            at_ms = max(head[1] + PATIENCE_MS, self._raft.now_ms + pause_ms)
+            at_ms = max(head[1] + TIMEOUT_MS, self._raft.now_ms + pause_ms)
             heappush(self._due_heap, (at_ms, next(self._numbers), lane))
 
     def keep_one(self, resting: Container[KeyedLane]) -> None:
@@ -114,7 +114,7 @@ class ReservedWorkers:
             session, row = self._registry.sessions.get(worker_id), tables.workers.get(worker_id)
             if row is None or session is None or session.pool is None or worker_id in self._kept:
                 continue
-            if not session.pool.serves(*lane.key) or not suits(row.spec.labels, wants):
+            if not session.pool.serves(*lane.key) or not meets_requirements(row.spec.labels, wants):
                 continue
             ends = [
                 job.started_ms + job.kind.spec.timeout_ms

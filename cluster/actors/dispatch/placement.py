@@ -38,26 +38,27 @@ from cluster.actors.workers.session import Session
 from cluster.machine.tables import Job, Tables
 from cluster.machine.workers.job_requirements import (
     Amounts,
-    Bookings,
     Labels,
+    ResourceReservations,
     Wants,
     covers,
     has,
-    pleases,
-    suits,
+    meets_requirements,
+    preferences_met,
 )
 from cluster.policy.dispatch.hash_ring import WHOLE, Ring
 from cluster.raft_state import RaftState
 from cluster.schedule_timing_types import COUNT_MAX
 
 LANES_AT_ONCE = 2_000  # Lanes that one pass sorts by their first jobs.
-LOOKS_AT_ONCE = 5_000  # The work budget of one pass, in worker checks.
-LANES_FOR_LOOK = 4  # Checking this many parked lanes costs as much as one worker check.
-LOOKS_FOR_SHARE = 20  # The cost of building one share, in worker checks.
+CHECKS_AT_ONCE = 5_000  # The work budget of one pass, in worker checks.
+LANES_PER_CHECK = 4  # Checking this many parked lanes costs as much as one worker check.
+CHECKS_FOR_SHARE = 20  # The cost of building one share, in worker checks.
 FEW = 4  # Use the label index if it yields fewer than a quarter of the free workers.
 
 LaneKey = tuple[str, str]
-Among = dict[Session, None] | None  # The candidate workers for a lane. None means all workers.
+# The candidate workers for a lane. None means all workers.
+CandidateSessions = dict[Session, None] | None
 DemandKey = tuple[LaneKey, Labels, Labels, tuple[str, ...]]
 
 Label = tuple[str, str]
@@ -79,9 +80,9 @@ class Placement:
         self._registry = registry
         self._ready = ready
         self._given: dict[int, tuple[int, Wants]] = {}  # Assignments in flight, by job id.
-        self._in_flight = Bookings()
+        self._in_flight = ResourceReservations()
         self._kept = ReservedWorkers(raft, registry, self._may_start)
-        self._awake: dict[LaneKey, dict[KeyedLane, Among]] = {}  # Lanes to examine.
+        self._awake: dict[LaneKey, dict[KeyedLane, CandidateSessions]] = {}  # Lanes to examine.
         self._resting = ParkedLanes()
         self._numbers = count()  # Rotates the order of equally good workers.
         # Workers to check against parked lanes, each with the lane after which to resume.
@@ -102,7 +103,7 @@ class Placement:
     def is_short(self) -> bool:
         """Whether resources were freed that a parked lane may need. A worker's credit returns
         before its resources do, so this needs its own wake-up."""
-        return len(self._resting) > 0 and bool(self._tables.job_keys.bookings.freed)
+        return len(self._resting) > 0 and bool(self._tables.job_keys.reservations.freed)
 
     @property
     def _tables(self) -> Tables:
@@ -111,25 +112,25 @@ class Placement:
     def forget(self) -> None:
         """Drop all in-flight assignments, and stop tracking changes."""
         self._given.clear()
-        self._in_flight = Bookings()
+        self._in_flight = ResourceReservations()
         self.pause()
 
     def pause(self) -> None:
         """Stop tracking changes. The next pass starts from scratch."""
         self._kept.forget()
         self._ready.placed_news = self._registry.capacity.news = None
-        self._tables.job_keys.bookings.freed = None
+        self._tables.job_keys.reservations.freed = None
 
     def settle(self, job_ids: Iterable[int]) -> None:
         """Drop the in-flight records of these jobs, whose outcome the state now shows."""
         for job_id in job_ids if self._given else ():
             if (given := self._given.pop(job_id, None)) is not None:
-                self._in_flight.book(*given, -1)
+                self._in_flight.reserve(*given, -1)
                 self._changed.add(given[0])
 
     def share_out(self, jobs_max: int) -> list[Share]:
         """Run one pass. If it returns no share and `is_behind` is False, no job can be placed."""
-        self._budget, self.is_behind = LOOKS_AT_ONCE, False
+        self._budget, self.is_behind = CHECKS_AT_ONCE, False
         self._failed.clear()
         self._collect_changes()
         shares: list[Share] = []
@@ -153,9 +154,9 @@ class Placement:
 
     def _collect_changes(self) -> None:
         """Collect the lanes and workers that have changed since the last pass."""
-        bookings, capacity = self._tables.job_keys.bookings, self._registry.capacity
-        lanes, news, freed = self._ready.placed_news, capacity.news, bookings.freed
-        self._ready.placed_news, capacity.news, bookings.freed = {}, {}, set()
+        reservations, capacity = self._tables.job_keys.reservations, self._registry.capacity
+        lanes, news, freed = self._ready.placed_news, capacity.news, reservations.freed
+        self._ready.placed_news, capacity.news, reservations.freed = {}, {}, set()
         self._kept.review()
         if lanes is None or news is None or freed is None:  # Tracking was off, so start over.
             self._awake, self._resting = {}, ParkedLanes()
@@ -187,7 +188,7 @@ class Placement:
             if wanted <= 0 or self._budget <= 0:
                 self._later[session] = after
                 break
-            self._budget -= not seen % LANES_FOR_LOOK
+            self._budget -= not seen % LANES_PER_CHECK
             after, (head, _, lane) = place, place
             assert lane.wants is not None
             for name, amount in lane.wants.resources:
@@ -196,7 +197,7 @@ class Placement:
                 if left[name] < amount:
                     break
             else:
-                if not suits(row.spec.labels, lane.wants):
+                if not meets_requirements(row.spec.labels, lane.wants):
                     continue
                 if lane.key not in held:
                     held[lane.key] = self._is_held(lane.key)
@@ -205,7 +206,7 @@ class Placement:
                 if among is not None:
                     among[session] = None
 
-    def _first(self) -> Iterator[tuple[HeadKey, KeyedLane, Among]]:
+    def _first(self) -> Iterator[tuple[HeadKey, KeyedLane, CandidateSessions]]:
         """Yield the awake lanes that can start a job now, each with its first job's sort key."""
         held_from = self._ready.held_from or HELD_BY_NOBODY
         # In an overload, held-back lanes stay awake and must not use up the budget.
@@ -313,7 +314,7 @@ class Placement:
 
         def score(session: Session) -> int:
             row = workers.get(session.worker_id)
-            pleased = pleases(row.spec.labels, wants) if row is not None else 0
+            pleased = preferences_met(row.spec.labels, wants) if row is not None else 0
             if likes is None:
                 return pleased
             is_right = session.pool is not None and session.pool.is_preemptible is likes
@@ -322,7 +323,9 @@ class Placement:
         most = len(wants.prefers)
         return score, most if likes is None else 2 * most + 1
 
-    def _able(self, lane: KeyedLane, wants: Wants, among: Among, most: int) -> list[Session]:
+    def _able(
+        self, lane: KeyedLane, wants: Wants, among: CandidateSessions, most: int
+    ) -> list[Session]:
         """Return up to `most` workers that can take a job of the lane now, in the order of
         `_candidates`."""
         names = tuple([name for name, _ in wants.resources])
@@ -344,7 +347,7 @@ class Placement:
         for session in some:
             self._budget -= 1
             row = workers.get(session.worker_id)
-            if row is None or not suits(row.spec.labels, wants):
+            if row is None or not meets_requirements(row.spec.labels, wants):
                 continue
             if self._room(session, wants) > 0 and self._kept.may_use(
                 session.worker_id, lane, wants
@@ -356,7 +359,7 @@ class Placement:
             self._failed[demand_key] = wants.resources
         return found
 
-    def _serve(self, lane: KeyedLane, among: Among, jobs_max: int) -> list[Share]:
+    def _serve(self, lane: KeyedLane, among: CandidateSessions, jobs_max: int) -> list[Share]:
         wants, shares = lane.wants, list[Share]()
         assert wants is not None
         if lane.queue in self._ready.sticky:
@@ -478,15 +481,15 @@ class Placement:
 
     def _left(self, worker_id: int, labels: Mapping[str, str], name: str) -> int:
         """Return the worker's unused amount of a resource."""
-        booked = self._tables.job_keys.bookings.taken(worker_id, name)
-        return has(labels, name) - booked - self._in_flight.taken(worker_id, name)
+        reserved = self._tables.job_keys.reservations.taken(worker_id, name)
+        return has(labels, name) - reserved - self._in_flight.taken(worker_id, name)
 
     def _give(self, worker_id: int, wants: Wants, jobs: Sequence[Job]) -> None:
         self._kept.let_go(worker_id)
-        self._budget -= LOOKS_FOR_SHARE
+        self._budget -= CHECKS_FOR_SHARE
         for job in jobs:
             self._given[job.id] = worker_id, wants
-            self._in_flight.book(worker_id, wants, +1)
+            self._in_flight.reserve(worker_id, wants, +1)
 
 
 class ParkedLanes:

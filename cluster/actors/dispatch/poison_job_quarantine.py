@@ -29,21 +29,21 @@ from cluster.machine.jobs.ending.worker_gone import (
     lost_workers,
     was_lost_before,
 )
-from cluster.machine.jobs.storage.waiting_job_ranges import Taken
+from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs
 from cluster.machine.tables import Job, JobEntry, single_jobs
-from cluster.machine.workers.job_requirements import suits
+from cluster.machine.workers.job_requirements import meets_requirements
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.dispatcher")
 
-PATIENCE_MS = 60_000  # How long to wait for a worker to empty. Then suspects run with other jobs.
+TIMEOUT_MS = 60_000  # How long to wait for a worker to empty. Then suspects run with other jobs.
 TRIAL_MS_MAX = 60_000  # Limits a trial, because with a single worker all other jobs wait.
 SIGN_MS = 500  # The interval between checks for a worker's heartbeat.
-LOOKED_AT_ONCE = 5_000  # More jobs than one pass assigns.
+SCANNED_AT_ONCE = 5_000  # More jobs than one pass assigns.
 
 
 @dataclass
-class Trial:
+class SuspectReservation:
     """The reservation of a worker for one suspect."""
 
     job: Job
@@ -65,7 +65,7 @@ class Quarantine:
         self._returned: deque[Job] = deque()  # Jobs of lost workers, not yet examined.
         self._waiting: dict[int, Job] = {}
         self._taken: set[int] = set()  # The waiting suspects that were removed from their queues.
-        self._trials: dict[Session, Trial] = {}
+        self._trials: dict[Session, SuspectReservation] = {}
         self._excused: set[int] = set()  # Suspects that may start like other jobs.
         self._harmless: dict[int, set[int]] = {}  # By lost worker, its jobs that proved harmless.
         self.opens_ms = 0
@@ -108,19 +108,19 @@ class Quarantine:
 
     def _find_suspects(self) -> None:
         """Find the suspects in the next batch of returned jobs. A worker may leave 100,000."""
-        for _ in range(min(len(self._returned), LOOKED_AT_ONCE)):
+        for _ in range(min(len(self._returned), SCANNED_AT_ONCE)):
             job = self._returned.popleft()
             if job.extra is not None and is_suspect(job):
                 self._waiting[job.id] = job
 
-    def sift(self, shares: list[Share]) -> list[Share]:
+    def separate_suspects(self, shares: list[Share]) -> list[Share]:
         """Remove the shares that contain suspects, and requeue their other jobs. If such a worker
         is empty, reserve it for the suspect."""
         if not self._raft.state.totals.lost_workers:
             return shares
         others = []
         for session, jobs in shares:
-            if isinstance(jobs, Taken):
+            if isinstance(jobs, TakenJobs):
                 aside = {}  # These jobs have never started, so they cannot be suspects.
             else:
                 some = [job for job in jobs if job.extra is not None]
@@ -229,8 +229,8 @@ class Quarantine:
         if wants is None or row is None:
             return row is not None
         labels = row.spec.labels
-        has_room = tables.job_keys.bookings.room(session.worker_id, labels, wants) > 0
-        return has_room and suits(labels, wants)
+        has_room = tables.job_keys.reservations.room(session.worker_id, labels, wants) > 0
+        return has_room and meets_requirements(labels, wants)
 
     def _runs_at(self, session: Session) -> Sequence[int]:
         row = self._raft.state.tables.workers.get(session.worker_id)
@@ -239,7 +239,7 @@ class Quarantine:
     # -- workers ---------------------------------------------------------------------------------
 
     def _keep(self, session: Session, job: Job) -> None:
-        self._trials[session] = Trial(job, self._raft.now_ms)
+        self._trials[session] = SuspectReservation(job, self._raft.now_ms)
         session.is_kept = True
         self._registry.follow_offer(session)
 
@@ -248,7 +248,7 @@ class Quarantine:
         session.is_kept = False
         self._registry.follow_offer(session)
 
-    def _begins(self, session: Session, trial: Trial) -> bool:
+    def _begins(self, session: Session, trial: SuspectReservation) -> bool:
         """Start the trial if no other job on the worker could crash it. Return whether it
         started."""
         state, job, now_ms = self._raft.state, trial.job, self._raft.now_ms
@@ -260,8 +260,8 @@ class Quarantine:
         is_settled = session.polls or session.credit + len(running) >= row.spec.slots
         others = (other for i in running if (other := state.tables.jobs.row(i)) is not None)
         if not is_settled or any(could_explain(other, seen_ms) for other in others):
-            if now_ms < trial.since_ms + PATIENCE_MS:
-                self._check_at(trial.since_ms + PATIENCE_MS)
+            if now_ms < trial.since_ms + TIMEOUT_MS:
+                self._check_at(trial.since_ms + TIMEOUT_MS)
             else:  # The worker's other jobs take too long.
                 self._excuse_all()
             return False
@@ -311,7 +311,7 @@ class Quarantine:
         self._excused = set(self._waiting)
         self._give_back()
 
-    def _is_over(self, session: Session, trial: Trial) -> bool:
+    def _is_over(self, session: Session, trial: SuspectReservation) -> bool:
         if self._registry.sessions.get(session.worker_id) is not session:
             return True
         job = trial.job

@@ -17,7 +17,7 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import Wants
 from cluster.policy.dispatch.spot_worker_preference import (
-    Stake,
+    PreemptionCost,
     overtake_window_ms,
     prefers_preemptible,
 )
@@ -39,7 +39,7 @@ class RunTimes(Protocol):
         """Refresh the run times in the background if they are out of date."""
 
 
-class Stakes:
+class PreemptionCosts:
     """Estimates each job's stake: how much is lost if its worker is preempted. `run_times` is None
     if no run times are available."""
 
@@ -59,7 +59,7 @@ class Stakes:
         self.look()
         spec = group.spec
         usual_s = self._usual_s((spec.queue, spec.name))
-        stake = Stake(usual_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
+        stake = PreemptionCost(usual_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
         return prefers_preemptible(stake.height)
 
     def prefer_placed(self, job: Job, wants: Wants) -> bool | None:
@@ -74,7 +74,7 @@ class Stakes:
 
     def of(self, job: Job) -> float:
         spec, extra = job.kind.spec, job.extra
-        return Stake(
+        return PreemptionCost(
             self._usual_s(job.kind.lane),
             spec.priority,
             spec.max_retries - job.failures,

@@ -17,14 +17,14 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
-PATIENCE_MS = 5_000  # How long other jobs may overtake a job.
+OVERTAKE_MS = 5_000  # How long other jobs may overtake a job.
 PASSED_KEPT_MS = 600_000  # Overtaken jobs are forgotten after this time, as some get cancelled.
 SEEN_PER_WORKER = 3  # Waiting jobs examined per worker, so that most workers find their own.
 SEEN_MAX = 64
 SEEN_AT_ONCE = 16  # The batch size for examining them. One batch is usually enough.
 
 LaneKey = tuple[str, str]
-Near = list[Session]
+PreferredSessions = list[Session]
 
 
 def sticky_value(state: State, ready: ReadyQueues, queue: str, job_id: int) -> str | None:
@@ -47,7 +47,7 @@ class Affinity:
         """Forget which jobs were overtaken."""
         self._passed.clear()
 
-    def _near(self, lane: LaneKey, job_id: int) -> Near:
+    def _near(self, lane: LaneKey, job_id: int) -> PreferredSessions:
         """Return the job's workers in order of preference, or an empty list if it has no home."""
         value = sticky_value(self._raft.state, self._ready, lane[0], job_id)
         if value is None:
@@ -81,7 +81,7 @@ class Affinity:
         slots = [session for session, _ in given]
         for session in slots:
             session.credit += 1
-        away: list[tuple[Near, Job]] = []
+        away: list[tuple[PreferredSessions, Job]] = []
         for _, job in given:
             near = self._near(lane, job.id)
             if near and near[0].credit > 0:
@@ -99,7 +99,7 @@ class Affinity:
             yield session, job
 
     def _let_ahead(
-        self, lane: LaneKey, away: list[tuple[Near, Job]]
+        self, lane: LaneKey, away: list[tuple[PreferredSessions, Job]]
     ) -> Iterator[tuple[Session, Job]]:
         """Yield waiting jobs whose home has a free slot. Each replaces a job in `away`, which goes
         back to the queue to wait for its own home."""
@@ -112,7 +112,7 @@ class Affinity:
             for place, (near, job) in enumerate(away)
             if near
             and job.kind.spec.priority == priority
-            and now_ms - passed.get(job.id, now_ms) < PATIENCE_MS
+            and now_ms - passed.get(job.id, now_ms) < OVERTAKE_MS
         ]
         back: list[Job] = []
         waiting: list[Job] = []

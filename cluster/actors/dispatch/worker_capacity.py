@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from cluster.actors.dispatch.find_workers_by_credit import MANY, Group, PoolIndex, most_free
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane, LaneHeaps
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.dispatch.spot_worker_rebalancing import Stakes
+from cluster.actors.dispatch.spot_worker_rebalancing import PreemptionCosts
 from cluster.actors.workers.session import Session
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.tables import Job
@@ -122,7 +122,7 @@ class Pool:
             self._served_version = ready.version
         return self._served
 
-    def serve_anew(self) -> None:
+    def discard_cached_lanes(self) -> None:
         """Discard the cached lanes, because the set of workers has changed how they are ordered."""
         self._served = None
 
@@ -137,7 +137,7 @@ class Capacity:
         self._last = self._preemptible = 0  # Numbers of pools.
         self.has_last = False  # Whether any pool is deprioritised.
         self.is_mixed = False  # whether some workers are preemptible and others are not
-        self.stakes = Stakes(state)
+        self.stakes = PreemptionCosts(state)
         # Workers whose credit or offer has grown since this was set to {}. None disables tracking.
         self.news: dict[Session, None] | None = None
 
@@ -187,7 +187,7 @@ class Capacity:
         if is_mixed is not self.is_mixed:
             self.is_mixed = is_mixed
             for pool in self._pools.values():
-                pool.serve_anew()
+                pool.discard_cached_lanes()
 
     def clear(self) -> None:
         self._pools, self._serving, self.has_last, self.is_mixed = {}, {}, False, False

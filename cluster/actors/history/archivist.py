@@ -26,7 +26,7 @@ from cluster.machine.splits import splits
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
-CREWS_S = 60.0  # Worker changes within this time are recorded as one sample.
+WORKER_COUNT_INTERVAL_S = 60.0  # Worker changes within this time are recorded as one sample.
 # For this long, a new cell repeats the erasure at each start. It reads the whole history.
 COPY_ERASED_MS = 86_400_000
 
@@ -122,7 +122,7 @@ class Archivist:
         """Schedule a count of the workers. The delay groups workers that join or leave together."""
         if not self._counts_workers:
             self._counts_workers = True
-            asyncio.get_running_loop().call_later(CREWS_S, self._count_workers)
+            asyncio.get_running_loop().call_later(WORKER_COUNT_INTERVAL_S, self._count_workers)
 
     def _count_workers(self) -> None:
         self._counts_workers = False

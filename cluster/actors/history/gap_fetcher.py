@@ -22,7 +22,7 @@ from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history import History, HistoryError
 from cluster.history.transfer.gaps import LogPlace, between, total_entries, within
-from cluster.history.transfer.transfer_message import PieceCodec, PieceError
+from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.fetcher")
@@ -35,14 +35,14 @@ BUSY_MAX = 120  # After this many "busy" responses in a row, try another member.
 DAMAGED_MAX = 3  # After this many damaged chunks in a row, try another member.
 
 Activity = Literal["complete", "waiting", "fetching", "unavailable"]
-Where = tuple[LogPlace, int]  # A range: its start position and its last log index.
+TransferPosition = tuple[LogPlace, int]  # A range: its start position and its last log index.
 
 
-class AskError(Exception):
+class PeerRequestError(Exception):
     """A request to another member failed."""
 
 
-class AskLaterError(AskError):
+class PeerBusyError(PeerRequestError):
     """The other member is busy. Retry later."""
 
 
@@ -62,12 +62,12 @@ class ReportedGaps(NamedTuple):
 
 
 class Source(Protocol):
-    """The client for requests to other members. Methods may raise AskError, and the caller sets the
-    timeouts."""
+    """The client for requests to other members. Methods may raise PeerRequestError, and the caller
+    sets the timeouts."""
 
     async def held(self, base_url: str) -> MemberHistory: ...
 
-    async def piece(
+    async def fetch_message(
         self, base_url: str, start: LogPlace, last_index: int, since_ms: int
     ) -> bytes: ...
 
@@ -112,17 +112,18 @@ class Fetcher(Actor):
     def cluster_id(self) -> str:
         return self._raft.consensus.cluster_id
 
-    def seal(self) -> PieceCodec:
+    def seal(self) -> TransferCodec:
         """Return the seal with which both sender and receiver protect this cluster's chunks."""
-        return PieceCodec(self.cluster_id, self._secret)
+        return TransferCodec(self.cluster_id, self._secret)
 
     async def held_by(self, peer: PeerStatus) -> MemberHistory:
-        """Ask a member which history it holds. Raises AskError. The caller sets the timeout."""
+        """Ask a member which history it holds. Raises PeerRequestError. The caller sets the
+        timeout."""
         if not (peer.connected and "http" in peer.meta):
-            raise AskError("the member is not connected, so it cannot be reached")
+            raise PeerRequestError("the member is not connected, so it cannot be reached")
         held = await self._source.held(api_url(peer.meta))
         if held.cluster_id != self.cluster_id:
-            raise AskError("the node at that address is not a member of this cluster")
+            raise PeerRequestError("the node at that address is not a member of this cluster")
         self._known[peer.id] = ReportedGaps(held.gaps, self._members())
         return held
 
@@ -153,7 +154,7 @@ class Fetcher(Actor):
             how += f" (the last attempt failed: {self.last_error})"
         return [f"this node's history lacks the finished jobs of {entries} log entries; {how}"]
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def on_start(self) -> None:
         # Flush, so that the file records how far it is complete and other members can fetch from
@@ -204,7 +205,7 @@ class Fetcher(Actor):
             try:
                 fetched += await self._fetch_from(peer)
                 answered += 1
-            except (AskError, HistoryError, TimeoutError) as error:
+            except (PeerRequestError, HistoryError, TimeoutError) as error:
                 self.counts["sources_failed"] += 1
                 self.last_error = f"{peer.id}: {str(error) or 'no answer in time'}"
                 log.info("the job history could not be fetched from %s", self.last_error)
@@ -225,43 +226,43 @@ class Fetcher(Actor):
         """Fetch all missing history that one member holds. Return the number of chunks."""
         async with asyncio.timeout(ASK_S):
             held = await self.held_by(peer)
-        base_url, pieces = api_url(peer.meta), 0
+        base_url, messages = api_url(peer.meta), 0
         for start, last_index in self._wanted(held):
-            pieces += await self._fetch_range(base_url, start, last_index)
-        return pieces
+            messages += await self._fetch_range(base_url, start, last_index)
+        return messages
 
-    def _wanted(self, held: MemberHistory) -> Sequence[Where]:
+    def _wanted(self, held: MemberHistory) -> Sequence[TransferPosition]:
         stretches = list(between(held.complete_to, held.gaps))
         return [where for gap in self._history.lacks for where in within(gap, stretches)]
 
     async def _fetch_range(self, base_url: str, start: LogPlace, last_index: int) -> int:
         """Fetch one contiguous range chunk by chunk. Return the number of chunks."""
-        pieces = damaged = busy = 0
+        messages = damaged = busy = 0
         since_ms = self._history.kept_since_ms()
         self.activity = "fetching"
         while start.entry <= last_index:
             await self._pause()
             try:
                 async with asyncio.timeout(ASK_S):
-                    sealed = await self._source.piece(base_url, start, last_index, since_ms)
+                    sealed = await self._source.fetch_message(base_url, start, last_index, since_ms)
                 taken = await self._history.exchange.take(self.seal(), start, sealed)
-            except AskLaterError as error:
+            except PeerBusyError as error:
                 self._spend(BUSY_S)
                 busy += 1
                 if busy == BUSY_MAX:
-                    raise AskError(str(error)) from error
+                    raise PeerRequestError(str(error)) from error
                 continue
-            except PieceError:
+            except TransferMessageError:
                 self.counts["pieces_refused"] += 1
                 damaged += 1
                 if damaged == DAMAGED_MAX:
                     raise
                 continue
-            pieces, damaged, busy = pieces + 1, 0, 0
+            messages, damaged, busy = messages + 1, 0, 0
             self.counts["pieces_fetched"] += 1
             self._spend(max(len(sealed), taken.rows * ROW_BYTES) / self._bytes_per_second)
             start = taken.end
-        return pieces
+        return messages
 
     # -- pace ------------------------------------------------------------------------------------
 

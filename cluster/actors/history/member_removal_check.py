@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from cluster.actors.history.gap_fetcher import AskError, Fetcher, MemberHistory
+from cluster.actors.history.gap_fetcher import Fetcher, MemberHistory, PeerRequestError
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
 from cluster.history.transfer.fsynced_history_range import holding
@@ -19,14 +19,14 @@ from cluster.raft_state import RaftState
 ASK_S = 1.0
 SHOWN_MAX = 3
 
-Stretches = list[tuple[int, int]]
+IndexRanges = list[tuple[int, int]]
 
 
-class Risk(NamedTuple):
+class HistoryAtRisk(NamedTuple):
     """The ranges of log entries (first, last) whose finished jobs would be lost with a member.
     `answers` is True if the member is reachable, so that the others can still fetch them."""
 
-    stretches: Stretches
+    stretches: IndexRanges
     answers: bool
 
     @property
@@ -50,7 +50,7 @@ class RemovalCheck:
         # other.
         self.lock = asyncio.Lock()
 
-    async def risk_without(self, member_id: str) -> Risk | None:
+    async def risk_without(self, member_id: str) -> HistoryAtRisk | None:
         """Return the history that removing this member would lose, or None. An unreachable member
         that never reported its gaps is assumed to hold everything."""
         raft, index = self._raft, self._raft.applied_index
@@ -61,7 +61,7 @@ class RemovalCheck:
         if leaving is not None and leaving.standing == "joining":
             return None  # A joining node has not fetched any history yet.
         own = await self._own(index)
-        left: Stretches = [(1, index)]
+        left: IndexRanges = [(1, index)]
         if leaving is not None:
             left = without(left, _has(own))
         if left:
@@ -76,7 +76,7 @@ class RemovalCheck:
         else:
             lacks = self._fetcher.known_to_lack(member_id)
         left = without(left, lacks)
-        return Risk(left, answers) if left else None
+        return HistoryAtRisk(left, answers) if left else None
 
     async def _own(self, index: int) -> MemberHistory:
         try:
@@ -91,9 +91,9 @@ class RemovalCheck:
         try:
             async with asyncio.timeout(ASK_S):
                 return await self._fetcher.held_by(peer)
-        except (AskError, TimeoutError):
+        except (PeerRequestError, TimeoutError):
             return None
 
 
-def _has(held: MemberHistory) -> Stretches:
+def _has(held: MemberHistory) -> IndexRanges:
     return list(between(held.complete_to, held.gaps))

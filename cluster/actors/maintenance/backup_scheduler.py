@@ -23,11 +23,11 @@ from cluster.backup import BackupError
 from cluster.backup.folder_ownership import (
     FolderOwner,
     MarkedFolder,
-    decode_life,
-    encode_life,
+    decode_owner,
+    encode_owner,
     refusal,
 )
-from cluster.backup.history_coverage import Stretches
+from cluster.backup.history_coverage import IndexRanges
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import KeptLog, last_kept
 from cluster.backup.node_interface import Source
@@ -46,7 +46,7 @@ from cluster.settings import Settings, without_credentials
 log = logging.getLogger("quorate.keeper")
 
 FLUSH_S = 1.0
-LOOK_S = 2.0
+CHECK_INTERVAL_S = 2.0
 RETRY_S = 60.0
 STOP_S = 3.0  # The time allowed at shutdown for archiving the remaining entries.
 SILENT_S = 30.0  # A folder that has not responded for this long counts as hung.
@@ -196,7 +196,7 @@ class BackupScheduler(Actor):
             ),
         ]
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def on_start(self) -> None:
         self.tell("go")
@@ -219,7 +219,7 @@ class BackupScheduler(Actor):
             return
         looks = loop.time() >= self._look_at
         if looks:
-            self._look_at = loop.time() + LOOK_S
+            self._look_at = loop.time() + CHECK_INTERVAL_S
             self._is_ours = await self._claimed(backup_folder, loop.time())
         if not self._is_ours:
             return
@@ -414,7 +414,7 @@ class BackupScheduler(Actor):
 
     def _held_in(
         self, backup_folder: BackupFolder, index: int, created_ms: int
-    ) -> Stretches | None:
+    ) -> IndexRanges | None:
         """Return the log ranges whose finished jobs a full backup contains, or None if unknown."""
         path = backup_folder.path_for(index, created_ms)
         if path.exists():
@@ -531,12 +531,12 @@ class Claim:
         self._is_ours, self._refused, self.refusal = True, None, ""
         own = self._own()
         if own.has_news_for(found.mark):
-            await apart(lambda: place.put_mark(encode_life(own)))
+            await apart(lambda: place.put_mark(encode_owner(own)))
         return True
 
     def _find(self, place: MarkedFolder) -> _Found:
         data = place.mark()
-        mark = decode_life(data, place.where) if data is not None else None
+        mark = decode_owner(data, place.where) if data is not None else None
         if self._is_ours and mark is not None:
             return _Found(mark, 0)
         return _Found(mark, place.reach(exact=mark is None))

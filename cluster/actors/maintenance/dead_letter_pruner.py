@@ -24,7 +24,7 @@ from cluster.raft_state import RaftState
 
 PURGE_JOBS_MAX = 5_000
 QUEUES_FULL = 10  # The total limit is this many times the limit per queue.
-SAY_SECONDS = 60.0
+LOG_INTERVAL_SECONDS = 60.0
 NAMES_MAX = 10
 
 log = logging.getLogger("quorate.janitor")
@@ -114,7 +114,9 @@ class DeadLetterPruner(Actor):
         )  # fmt: skip
         self._unlogged.clear()
         if self._active:
-            self._log_timer = asyncio.get_running_loop().call_later(SAY_SECONDS, self._log_purges)
+            self._log_timer = asyncio.get_running_loop().call_later(
+                LOG_INTERVAL_SECONDS, self._log_purges
+            )
 
 
 def tenant_shares(

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("quorate.agreement")
 
 MARK_EVERY = 64  # entries
-TOLD = 16  # The number of latest digests that are sent to other members.
+MARKS_REPORTED = 16  # The number of latest digests that are sent to other members.
 KEPT = 1_024  # Digests kept, because members are at different indexes when they compare.
 
 
@@ -38,7 +38,7 @@ class DivergenceCheck:
 
     def latest(self) -> dict[str, int]:
         """Return this node's latest digests by log index, for other members to compare."""
-        latest = list(self._marks.items())[-TOLD:]
+        latest = list(self._marks.items())[-MARKS_REPORTED:]
         return {str(index): digest for index, digest in latest}
 
     def compare(self, member: str, marks: Mapping[str, int]) -> None:

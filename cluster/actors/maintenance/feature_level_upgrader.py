@@ -15,14 +15,15 @@ from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.commands import RaiseLevel
-from cluster.machine.feature_level_support import LEVELS, Common, MemberLevels
+from cluster.machine.feature_level_support import LEVELS, CommonLevels, MemberLevels
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.upgrader")
 
-HURRY_S = 0.05  # Check often at first, so that a new cluster reaches its level quickly.
-HURRIED_S = 10.0
-LOOK_S = 1.0
+# Check often at first, so that a new cluster reaches its level quickly.
+FAST_CHECK_INTERVAL_S = 0.05
+FAST_CHECK_PERIOD_S = 10.0
+CHECK_INTERVAL_S = 1.0
 
 
 class UpgradeRefused(Exception):
@@ -78,7 +79,7 @@ class Upgrader(Actor):
         self._pending = 0  # The level whose delay has been running since `_since_s`.
         self._since_s = 0.0
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def on_start(self) -> None:
         self._began_s = asyncio.get_running_loop().time()
@@ -98,8 +99,8 @@ class Upgrader(Actor):
             except (NotLeader, OutcomeUnknown, Overloaded) as error:
                 log.debug("feature level %d was not raised: %s", target, error)
         loop = asyncio.get_running_loop()
-        in_hurry = loop.time() - self._began_s < HURRIED_S
-        self._call_in(HURRY_S if in_hurry else LOOK_S, self.tell, "look")
+        in_hurry = loop.time() - self._began_s < FAST_CHECK_PERIOD_S
+        self._call_in(FAST_CHECK_INTERVAL_S if in_hurry else CHECK_INTERVAL_S, self.tell, "look")
 
     def _due(self) -> int:
         """Return the level to raise the cluster to automatically now, or 0."""
@@ -129,7 +130,7 @@ class Upgrader(Actor):
 
     def survey(self) -> LevelSupport:
         members = self._raft.levels()
-        return LevelSupport(self._raft.feature_level, *Common.of(members), members)
+        return LevelSupport(self._raft.feature_level, *CommonLevels.of(members), members)
 
     def raises_in_s(self) -> float | None:
         """Return the seconds until the automatic upgrade, or None if this node has none pending."""

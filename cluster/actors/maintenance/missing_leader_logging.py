@@ -15,7 +15,7 @@ from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.leaderwatch")
 
-PATIENCE_S = 3.0
+GRACE_S = 3.0
 AGAIN_S = 60.0
 STALL_SHARE = 0.6  # A fraction of the minimum election timeout. Heartbeats are sent at a quarter.
 
@@ -59,7 +59,7 @@ class LeaderWatch:
             if self._since_s is None:
                 loop = asyncio.get_running_loop()
                 self._since_s = loop.time()
-                self._timer = loop.call_later(PATIENCE_S, self._warn)
+                self._timer = loop.call_later(GRACE_S, self._warn)
             return
         if self._has_warned:
             log.warning(

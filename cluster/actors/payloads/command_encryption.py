@@ -34,11 +34,11 @@ from cluster.machine.durable.step_journal import (
     Close,
     CloseMailbox,
     GiveBack,
+    JournalOperation,
     Leave,
     Publish,
     Renew,
     Reply,
-    Says,
 )
 from cluster.machine.event_rules import Rule
 from cluster.machine.hooks import Hook
@@ -47,8 +47,8 @@ from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.dead_letters.table import RetryFunctions
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitDated, SubmitLinked
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.mailboxes.noun import SendMessage
-from cluster.machine.nouns import NOUNS
+from cluster.machine.mailboxes.resource_type import SendMessage
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.commands import (
     PutOpenSchedule,
     PutPipelineSchedule,
@@ -78,14 +78,24 @@ Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
 Group = TypeVar("Group", bound=JobGroup)
 Row = TypeVar("Row", bound=Struct)
 NOBODYS = DiscardingEnvelopes()
-DECLARED = {command: fields for noun in NOUNS for command, fields in noun.sealed.items()}
-DECLARED_SINCE = {command: noun.sealed_since for noun in NOUNS for command in noun.sealed}
+DECLARED = {
+    command: fields
+    for resource_type in RESOURCE_TYPES
+    for command, fields in resource_type.sealed.items()
+}
+DECLARED_SINCE = {
+    command: resource_type.sealed_since
+    for resource_type in RESOURCE_TYPES
+    for command in resource_type.sealed
+}
 ROW_FIELDS = ("row", "channel")  # The field in which a command carries a row.
-# The sealed fields of each kind of row, whichever of its noun's commands sets them.
+# The sealed fields of each kind of row, whichever of its resource type's commands sets them.
 ROWS_SEALED = {
-    getattr(noun.tables[0], "row", None): {name for each in noun.sealed.values() for name in each}
-    for noun in NOUNS
-    if noun.sealed
+    getattr(resource_type.tables[0], "row", None): {
+        name for each in resource_type.sealed.values() for name in each
+    }
+    for resource_type in RESOURCE_TYPES
+    if resource_type.sealed
 }
 
 _encode, _decode = msgspec.json.encode, msgspec.json.decode
@@ -174,7 +184,9 @@ class Sealer:
         moves = [self._move(move, self._of_job(move.job_id)) for move in command.moves]
         return replace(command, moves=moves)
 
-    def _move(self, move: Says | Begin, envelopes: Envelopes | None) -> Says | Begin:
+    def _move(
+        self, move: JournalOperation | Begin, envelopes: Envelopes | None
+    ) -> JournalOperation | Begin:
         if isinstance(move, Leave | Close | Begin):
             return move
         if isinstance(move, CloseMailbox | GiveBack):

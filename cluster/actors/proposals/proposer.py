@@ -38,9 +38,9 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.proposer")
 
 ENTRIES_IN_FLIGHT_MAX = 2
-# With voters in several regions. One entry per PATIENCE_S then covers a round trip of 320 ms.
+# With voters in several regions. One entry per IN_FLIGHT_WAIT_S then covers a round trip of 320 ms.
 DISTANT_ENTRIES_IN_FLIGHT_MAX = 32
-PATIENCE_S = 0.01  # How long to wait for the entry in flight. This adds about 10% throughput.
+IN_FLIGHT_WAIT_S = 0.01  # How long to wait for the entry in flight. This adds about 10% throughput.
 BATCH_BYTES_TARGET = 1 << 20  # A larger command gets an entry of its own.
 BATCH_COMMANDS_MAX = 2_000
 QUEUE_COMMANDS_MAX = 20_000
@@ -228,12 +228,13 @@ class Proposer:
         return bool(self._queue or self._in_flight)
 
     def _wake(self) -> None:
-        """Schedule the next entry. If an entry is in flight, wait for it for up to PATIENCE_S."""
+        """Schedule the next entry. If an entry is in flight, wait for it for up to
+        IN_FLIGHT_WAIT_S."""
         if self._next_pump is not None or self._in_flight >= self.in_flight_max:
             return
         loop = asyncio.get_running_loop()
         if self._in_flight:
-            self._next_pump = loop.call_at(self._last_pump + PATIENCE_S, self._pump)
+            self._next_pump = loop.call_at(self._last_pump + IN_FLIGHT_WAIT_S, self._pump)
         elif self._delay.is_on:
             self._next_pump = loop.call_at(self._last_commit + DELAY_S, self._pump)
         else:

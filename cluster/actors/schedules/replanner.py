@@ -32,7 +32,7 @@ log = logging.getLogger("quorate.replanner")
 
 RETRY_S = 0.5
 # By then, any plan that was computed just before a calendar changed has been committed.
-SECOND_LOOK_S = 6.0
+RECHECK_S = 6.0
 CHUNK_SCHEDULES = 200
 IN_FLIGHT_MAX = 400
 TIME_REASON = "time_set_back"
@@ -94,7 +94,7 @@ class Replanner(Actor):
         if change:
             looked_at = await self._replan_all(change)
         if looked_at and change.calendars:
-            await asyncio.sleep(SECOND_LOOK_S)
+            await asyncio.sleep(RECHECK_S)
             await self._replan_all(change)
         await self._proposer.propose(SetReleases(basis.text))
         if looked_at:

@@ -115,7 +115,7 @@ class Scheduler(Actor):
                 continue
             case = self._begin() if self._due else self._long.popleft()
             if case is not None:
-                await self._go_on(case, slices)
+                await self._continue(case, slices)
 
     def _begin(self) -> PendingDecision | None:
         schedule_id, _ = self._due.popitem(last=False)
@@ -137,7 +137,7 @@ class Scheduler(Actor):
     def _now_ms(self) -> int:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
-    async def _go_on(self, case: PendingDecision, slices: Slices) -> None:
+    async def _continue(self, case: PendingDecision, slices: Slices) -> None:
         try:
             for _ in range(TURN_STEPS):
                 next(case.work)

@@ -22,13 +22,14 @@ from cluster.raft_state import RaftState
 log = logging.getLogger("quorate.resources.clock")
 
 TICK_S = 1.0
-HURRY_S = 0.05  # The interval at startup, until a majority agrees or HURRIED_MS have passed.
-HURRIED_MS = 10_000
+# The interval at startup, until a majority agrees or FAST_CHECK_PERIOD_MS have passed.
+FAST_CHECK_INTERVAL_S = 0.05
+FAST_CHECK_PERIOD_MS = 10_000
 ASK_S = 1.0
 SETTLE_MS = 2_000  # After this time, a leader proceeds even if no majority confirms its clock.
 
-Standing = Literal["majority", "alone", "unconfirmed", "refused", "accepted"]
-Ask = Callable[[str], Awaitable[ClockAnswer]]
+ClockStatus = Literal["majority", "alone", "unconfirmed", "refused", "accepted"]
+ReadPeerClock = Callable[[str], Awaitable[ClockAnswer]]
 
 _ENDS = {
     "returned": "it has returned to the expected time",
@@ -38,13 +39,13 @@ _ENDS = {
 }
 
 
-class AskError(Exception):
+class PeerClockError(Exception):
     """Another node's clock could not be read."""
 
 
 class ClockWatch(Actor):
     """The actor that samples other members' clocks. `ask(base_url)` returns a node's reading or
-    raises AskError. This node reports `releases`, `version` and `host` to the others."""
+    raises PeerClockError. This node reports `releases`, `version` and `host` to the others."""
 
     name = "clockwatch"
 
@@ -52,7 +53,7 @@ class ClockWatch(Actor):
         self,
         raft: RaftState,
         clock: GuardedClock,
-        ask: Ask,
+        ask: ReadPeerClock,
         releases: str = "",
         version: str = "",
         host: str = "",
@@ -73,7 +74,7 @@ class ClockWatch(Actor):
         raft.hold_epoch(self.may_lead)
         raft.on_leader(lambda leader: self.wake())
 
-    # -- life ------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------
 
     async def on_start(self) -> None:
         self._began_ms = self._clock.elapsed_ms()
@@ -82,7 +83,7 @@ class ClockWatch(Actor):
     async def receive(self, message: Any) -> None:
         self._cancel_call()
         await self._round()
-        self._call_in(HURRY_S if self._in_hurry() else TICK_S, self.wake)
+        self._call_in(FAST_CHECK_INTERVAL_S if self._in_hurry() else TICK_S, self.wake)
 
     def wake(self) -> None:
         """Check the clocks now."""
@@ -90,7 +91,11 @@ class ClockWatch(Actor):
 
     def _in_hurry(self) -> bool:
         ran_ms = self._clock.elapsed_ms() - self._began_ms
-        return not self._clock.guard.is_vouched and not self._is_alone() and ran_ms < HURRIED_MS
+        return (
+            not self._clock.guard.is_vouched
+            and not self._is_alone()
+            and ran_ms < FAST_CHECK_PERIOD_MS
+        )
 
     def _is_alone(self) -> bool:
         """Whether there is no other clock to compare with: a single node, or all nodes on one
@@ -121,7 +126,7 @@ class ClockWatch(Actor):
         """Return the interval between two requests to the same peer."""
         guard = self._clock.guard
         if self._in_hurry():
-            return round(HURRY_S * 1000)
+            return round(FAST_CHECK_INTERVAL_S * 1000)
         return RETRY_MS if guard.is_refusing or not guard.is_vouched else SAMPLE_MS
 
     async def _sample(self, peer: PeerStatus) -> None:
@@ -130,7 +135,7 @@ class ClockWatch(Actor):
         try:
             async with asyncio.timeout(ASK_S):
                 answer = await self._ask(api_url(peer.meta))
-        except (AskError, TimeoutError) as error:
+        except (PeerClockError, TimeoutError) as error:
             log.debug("the clock of %s could not be read: %s", peer.id, error)
             return
         self.peers.answered(peer.id, answer, sent_ms, self._clock.elapsed_ms())
@@ -237,7 +242,7 @@ class ClockWatch(Actor):
         return self._clock.guard.bound_ms
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> ClockStatus:
         """The status of this node's clock.
 
         * `alone`: there is no other clock to compare with.

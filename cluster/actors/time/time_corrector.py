@@ -26,7 +26,7 @@ from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.resources.clock")
 
-LOOK_S = 1.0
+CHECK_INTERVAL_S = 1.0
 AHEAD_MS_MIN = 60_000  # A smaller difference is simply waited out.
 WRONG_MS_MAX = 3_600_000  # If the time was wrong for longer, an operator must decide.
 
@@ -71,7 +71,7 @@ class TimeCorrector(Actor):
                 await self._set_back(self._clock.now_ms())
             except (NotLeader, OutcomeUnknown, Overloaded) as error:
                 log.debug("the cluster's time was not set back: %s", error)
-        self._call_in(LOOK_S, self.tell, "look")
+        self._call_in(CHECK_INTERVAL_S, self.tell, "look")
 
     def _is_safe(self) -> bool:
         """Return whether an automatic correction is safe: all clocks agree and are steady, and the

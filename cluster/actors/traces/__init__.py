@@ -1,4 +1,11 @@
-"""Exports finished jobs as OpenTelemetry traces. `spans` builds them, and `exporter` sends them."""
+"""Exports finished jobs as OpenTelemetry traces, if the setting `traces_to` names a collector.
+
+`spans` converts a finished job to spans. `TraceExporter` in `exporter` is the actor that sends
+them. Every node buffers all failed jobs and a sample of the others, but only the leader sends.
+
+The export is best effort and never changes the replicated state. A full buffer drops its oldest
+jobs. Span ids are derived from the job, so a span that a new leader sends again has the same id.
+"""
 
 from __future__ import annotations
 

@@ -97,7 +97,7 @@ class Completions:
             self._open = gathered
         gathered.add(report)
 
-    def begin_anew(self) -> None:
+    def start_new_command(self) -> None:
         """Start a new command, so that later reports follow everything proposed so far."""
         self._open = None
 

@@ -23,11 +23,11 @@ from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import Workflow
-from cluster.policy.dispatch import Taken, taken
+from cluster.policy.dispatch import ExhaustedResource, taken
 from cluster.projections.gate_facts_from_job_view import facts_of
 
 LENT_MAX = 1_000  # The most slots of waiting jobs that a worker lends to other jobs.
-LOOKED_AT_MAX = 20_000  # The search gives up on a larger wait-for graph.
+SCANNED_MAX = 20_000  # The search gives up on a larger wait-for graph.
 ITEMS_SEEN_MAX = 1_000
 ITEMS_MAX = 10  # Jobs sampled from each end of a step's list. One stuck job blocks the whole step.
 
@@ -47,10 +47,10 @@ class PermitRequest(NamedTuple):
 
 # A node of the wait-for graph: a job or workflow id, a lock, a slot for a (queue, task) pair,
 # capacity at a gate, or a workflow step.
-Thing = Awaited | PermitRequest | tuple[str, str] | Taken | StepJobs
+WaitTarget = Awaited | PermitRequest | tuple[str, str] | ExhaustedResource | StepJobs
 # Every inner list must be satisfied, each by any one of its items.
-Needs = Sequence[Sequence[Thing]]
-GOES_ON: Needs = ()
+Needs = Sequence[Sequence[WaitTarget]]
+NOT_BLOCKED: Needs = ()
 
 
 class DeadlockSearch:
@@ -67,7 +67,7 @@ class DeadlockSearch:
         # A cache, because thousands of similar jobs may wait at the same gates.
         self._at_gates: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
 
-    def circle(self, waiter: int, wanted: Awaited) -> list[Thing]:
+    def circle(self, waiter: int, wanted: Awaited) -> list[WaitTarget]:
         """Return the cycle from `wanted` back to the job `waiter`, or an empty list if there is
         none.
 
@@ -78,11 +78,11 @@ class DeadlockSearch:
         if job is not None and job.state == lifecycle.RUNNING:
             return []
         stuck = self._stuck(waiter, wanted)
-        left, before = deque[Thing]([wanted]), dict[Thing, Thing]()
+        left, before = deque[WaitTarget]([wanted]), dict[WaitTarget, WaitTarget]()
         while left and waiter in stuck:
             thing = left.popleft()
             if thing == waiter:
-                path: list[Thing] = [thing]
+                path: list[WaitTarget] = [thing]
                 while path[-1] != wanted:
                     path.append(before[path[-1]])
                 return [] if self._detects_itself(path[-3:-1]) else path[::-1]
@@ -91,21 +91,21 @@ class DeadlockSearch:
                     left.append(other)
         return []
 
-    def _detects_itself(self, after: Sequence[Thing]) -> bool:
+    def _detects_itself(self, after: Sequence[WaitTarget]) -> bool:
         """Return whether the awaited workflow's job has started, and so detects the cycle
         itself."""
         job_id, step = after if len(after) > 1 else (0, 0)
         job = self._tables.jobs.get(job_id) if isinstance(job_id, int) else None
         return isinstance(step, StepJobs) and job is not None and job.state == lifecycle.RUNNING
 
-    def _stuck(self, waiter: int, wanted: Awaited) -> dict[Thing, Needs]:
+    def _stuck(self, waiter: int, wanted: Awaited) -> dict[WaitTarget, Needs]:
         """Return the nodes that could never proceed if `waiter` waited only for `wanted`, each with
         its needs."""
-        needs: dict[Thing, Needs] = {waiter: [[wanted]]}
+        needs: dict[WaitTarget, Needs] = {waiter: [[wanted]]}
         # The number of each node's needs that are not yet known to be met.
-        lacks = Counter[Thing]({waiter: 1})
-        dependents_of: dict[Thing, list[tuple[Thing, int]]] = {wanted: [(waiter, 0)]}
-        found, free = list[Thing]([wanted]), list[Thing]()
+        lacks = Counter[WaitTarget]({waiter: 1})
+        dependents_of: dict[WaitTarget, list[tuple[WaitTarget, int]]] = {wanted: [(waiter, 0)]}
+        found, free = list[WaitTarget]([wanted]), list[WaitTarget]()
         for thing in found:
             if thing in needs:
                 continue
@@ -120,9 +120,9 @@ class DeadlockSearch:
                 for each in some:
                     dependents_of.setdefault(each, []).append((thing, number))
                 found += some
-            if len(needs) > LOOKED_AT_MAX:
+            if len(needs) > SCANNED_MAX:
                 return {}
-        met = set[tuple[Thing, int]]()
+        met = set[tuple[WaitTarget, int]]()
         for thing in free:
             del needs[thing]
             for need in dependents_of.get(thing, ()):
@@ -134,26 +134,27 @@ class DeadlockSearch:
         return needs
 
     def _holders(self, thing: str | PermitRequest, waiter: int, wanted: Awaited) -> Needs:
-        """Return the jobs that hold the lock, or GOES_ON if a holder may release it without ending.
+        """Return the jobs that hold the lock, or NOT_BLOCKED if a holder may release it without
+        ending.
 
         A holder that is not a job may release it at any time. A job that acquired the lock in its
         own code is certain to keep it only while it waits inside the locked section.
         """
         lock, places = thing if isinstance(thing, PermitRequest) else (thing, 1)
-        row, holders = self._tables.locks.by_name.get(lock), list[Thing]()
+        row, holders = self._tables.locks.by_name.get(lock), list[WaitTarget]()
         if row is None or row.has_room(places):
-            return GOES_ON
+            return NOT_BLOCKED
         for holder in row.holders:
             job_id, is_its_own = _job_of(holder.owner)
             waits = self._awaited.get(job_id, {})
             inside = [waits.get(wanted, ())] if job_id == waiter else waits.values()
             if not job_id or (is_its_own and not any(holder.owner in some for some in inside)):
-                return GOES_ON
+                return NOT_BLOCKED
             holders.append(job_id)
         return [holders]
 
-    def _needs(self, thing: int | tuple[str, str] | Taken | StepJobs) -> Needs:
-        if isinstance(thing, Taken):
+    def _needs(self, thing: int | tuple[str, str] | ExhaustedResource | StepJobs) -> Needs:
+        if isinstance(thing, ExhaustedResource):
             return self._one_of(thing.jobs)
         if isinstance(thing, StepJobs):
             return [[job_id] for job_id in thing.ids]
@@ -163,24 +164,24 @@ class DeadlockSearch:
             return self._steps(workflow)
         job = self._tables.jobs.get(thing)
         if job is None:
-            return GOES_ON
+            return NOT_BLOCKED
         if job.state == lifecycle.RUNNING:
             awaited = self._awaited.get(thing)
-            return [[*awaited]] if awaited else GOES_ON
+            return [[*awaited]] if awaited else NOT_BLOCKED
         if job.run_at_ms == lifecycle.FOR_JOBS_MS:
             return [*self._before(job)]
         if job.state == lifecycle.RETRYING:
             return self._called(job)
-        return self._gates(job) if job.state == lifecycle.READY else GOES_ON
+        return self._gates(job) if job.state == lifecycle.READY else NOT_BLOCKED
 
     def _called(self, job: Job) -> Needs:
         """Return the needs of a suspended durable function: any one of the jobs that it called.
-        Return GOES_ON if something else, such as a timer, can resume it."""
+        Return NOT_BLOCKED if something else, such as a timer, can resume it."""
         functions = self._tables.functions
         row = functions.find(job.id) if functions.is_away(job.id, job.attempt) else None
         called = [wait.awaited_job for wait in row.waits] if row is not None else []
         sleeps = row is not None and any(each.at_ms > self._state.now_ms for each in row.records)
-        return [called] if called and all(called) and not sleeps else GOES_ON
+        return [called] if called and all(called) and not sleeps else NOT_BLOCKED
 
     def _gates(self, job: Job) -> Needs:
         """Return the needs of a ready job: a slot, and capacity at each gate that blocks it."""
@@ -198,14 +199,14 @@ class DeadlockSearch:
         steps = list[StepJobs]()
         for step, plan in zip(row.steps, row.plans, strict=True):
             if step.state == lifecycle.RUNNING and plan.wait is not None:
-                return GOES_ON
+                return NOT_BLOCKED
             for job_id, runs, state in (
                 (step.job_id, step.runs, step.state),
                 (step.undo_id, step.undo_runs, step.undo),
             ):
                 if state == lifecycle.RUNNING:
                     steps.append(self._jobs_of(job_id, runs))
-        return [steps] if steps and not row.paused_ms else GOES_ON
+        return [steps] if steps and not row.paused_ms else NOT_BLOCKED
 
     def _jobs_of(self, job_id: int, runs: Mapping[int, tuple[int, int]]) -> StepJobs:
         """Sample a step's unfinished jobs from both ends of its list, with bounded effort."""
@@ -219,7 +220,7 @@ class DeadlockSearch:
             found.update(dict.fromkeys(islice(live, ITEMS_MAX)))
         return StepJobs(tuple(found))
 
-    def _before(self, job: Job) -> Iterator[Sequence[Thing]]:
+    def _before(self, job: Job) -> Iterator[Sequence[WaitTarget]]:
         """Yield the locks that must be free, or the jobs that must end, before this job can
         start."""
         turn, locks = self._tables.turns.get(job.id), self._tables.locks
@@ -236,7 +237,7 @@ class DeadlockSearch:
         capacity."""
         members, free = self._registry.capacity.serving(*lane)
         if free or not members:
-            return GOES_ON  # A slot is free, or a worker may still join.
+            return NOT_BLOCKED  # A slot is free, or a worker may still join.
         holders, is_lent = list[int](), False
         for session in self._registry.sessions.values():
             row = self._tables.workers.get(session.worker_id)
@@ -245,20 +246,22 @@ class DeadlockSearch:
             if len(self._keeping & row.running.keys()) < row.spec.slots:
                 is_lent = True
                 if len(row.running) < row.spec.slots + LENT_MAX:
-                    return GOES_ON
+                    return NOT_BLOCKED
             if row.running.keys() - self._awaited.keys():
-                return GOES_ON
+                return NOT_BLOCKED
             holders += row.running
-        return self._one_of(holders) if is_lent else [[Taken("slot", "", tuple(holders))]]
+        return (
+            self._one_of(holders) if is_lent else [[ExhaustedResource("slot", "", tuple(holders))]]
+        )
 
     def _one_of(self, waiting: Sequence[int]) -> Needs:
-        """Return a need for any one of these waiting jobs. As a shortcut, return GOES_ON if one of
-        them waits for a job that is making progress."""
+        """Return a need for any one of these waiting jobs. As a shortcut, return NOT_BLOCKED if one
+        of them waits for a job that is making progress."""
         jobs, awaited = self._tables.jobs, self._awaited
         for thing in chain.from_iterable(awaited.get(job_id, ()) for job_id in waiting):
             job = jobs.get(thing) if isinstance(thing, int) and thing not in awaited else None
             if job is not None and job.state == lifecycle.RUNNING:
-                return GOES_ON
+                return NOT_BLOCKED
         return [waiting]
 
 

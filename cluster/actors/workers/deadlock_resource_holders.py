@@ -14,8 +14,8 @@ from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_de
 from cluster.machine.limits.table import MS_NS, Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import suits
-from cluster.policy.dispatch import Taken
+from cluster.machine.workers.job_requirements import meets_requirements
+from cluster.policy.dispatch import ExhaustedResource
 
 
 class WaitingHolders:
@@ -64,7 +64,7 @@ def _demands(state: State, job: Job) -> list[Demand]:
 
 
 class WaitingTakers:
-    """Finds the waiting jobs that hold what one job needs. Implements the gates' `Takers`
+    """Finds the waiting jobs that hold what one job needs. Implements the gates' `ResourceHolders`
     protocol."""
 
     def __init__(self, state: State, waiting: WaitingHolders, job: Job) -> None:
@@ -72,7 +72,7 @@ class WaitingTakers:
         self._waiting = waiting
         self._job = job
 
-    def of_limit(self, kind: str) -> Iterator[Taken]:
+    def of_limit(self, kind: str) -> Iterator[ExhaustedResource]:
         state, now_ns = self._state, self._state.now_ms * MS_NS
         for demand in _demands(state, self._job):
             limit, subject, running, _ = demand
@@ -86,9 +86,9 @@ class WaitingTakers:
                 takers = (probe_id,) * (probe_id in self._waiting)
             if len(takers) >= running:
                 name = f"{subject.name}={subject.value}" if subject.value else subject.name
-                yield Taken(kind, name, takers)
+                yield ExhaustedResource(kind, name, takers)
 
-    def of_resources(self) -> Iterator[Taken]:
+    def of_resources(self) -> Iterator[ExhaustedResource]:
         """Yield the holders of the job's resources, unless a holder on any suitable worker is not
         waiting."""
         tables = self._state.tables
@@ -98,15 +98,15 @@ class WaitingTakers:
         some = tables.workers.labels.with_all(wants.requires)
         for worker_id in tables.workers if some is None else some:
             row = tables.workers[worker_id]
-            if row.draining or not suits(row.spec.labels, wants):
+            if row.draining or not meets_requirements(row.spec.labels, wants):
                 continue
             takers = self._waiting.having(self._state, worker_id)
             for name, _ in wants.resources:
-                if tables.job_keys.bookings.taken(worker_id, name) > self._held(takers, name):
+                if tables.job_keys.reservations.taken(worker_id, name) > self._held(takers, name):
                     return
             found += takers
         names = ", ".join(name for name, _ in wants.resources)
-        yield Taken("resource", names, tuple(found))
+        yield ExhaustedResource("resource", names, tuple(found))
 
     def _held(self, job_ids: tuple[int, ...], name: str) -> int:
         wants = map(self._state.tables.job_keys.wants, job_ids)

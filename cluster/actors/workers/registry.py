@@ -61,7 +61,8 @@ log = logging.getLogger("quorate.workers")
 
 Attempts = list[tuple[int, int]]
 
-TELL_MS = 2_000  # The time that a reconnected worker has to report its overrunning attempts.
+# The time that a reconnected worker has to report its overrunning attempts.
+REPORT_GRACE_MS = 2_000
 AT_ONCE = 2_000  # Attempts to process before yielding to the event loop.
 SEND_AWAY_S = 0.2  # How long to wait for a new leader, so that workers can be redirected to it.
 
@@ -309,7 +310,7 @@ class WorkerRegistry:
             return False
         if session.sink is None or session.blocked_seconds or (job.id, job.attempt) in session.over:
             return True
-        return self._clock.monotonic_ms() - session.connected_ms < TELL_MS
+        return self._clock.monotonic_ms() - session.connected_ms < REPORT_GRACE_MS
 
     def add(self, session: Session) -> None:
         """Make this the worker's session, replacing any earlier one."""

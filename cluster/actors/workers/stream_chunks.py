@@ -28,8 +28,8 @@ JOB_BYTES_MAX = 1 << 20
 ALL_BYTES_MAX = 256 << 20  # Above this, the oldest jobs lose their chunks.
 JOBS_MAX = 100_000
 KEPT_S = 60.0  # after the end of the job
-PIECE_BYTES, PART_BYTES = 48, 300  # The memory overhead per chunk and per `Part`.
-TOLD_BYTES = 64 << 10  # Sent to a reader at a time.
+CHUNK_BYTES, PART_BYTES = 48, 300  # The memory overhead per chunk and per `Part`.
+SEND_BYTES = 64 << 10  # Sent to a reader at a time.
 PAUSE_S = 0.005  # The minimum interval between wake-ups of readers.
 PAUSE_FOR_EACH_S = 50e-6  # The interval per reader, which limits readers to half a core.
 ENDS_MAX = 1_000  # Attempts per job whose chunk counts are recorded.
@@ -60,7 +60,7 @@ class Part(Struct):
 
     @property
     def size(self) -> int:
-        return PART_BYTES + sum(map(len, self.texts)) + PIECE_BYTES * len(self.texts)
+        return PART_BYTES + sum(map(len, self.texts)) + CHUNK_BYTES * len(self.texts)
 
 
 class BufferedStream:
@@ -107,7 +107,7 @@ class BufferedStream:
         is_next = part is not None and part.last == (item.attempt, number - 1)
         if part is not None and is_next and step == part.step and texts and not part.restarts:
             part.texts += texts
-            self.size += sum(map(len, texts)) + PIECE_BYTES * len(texts)
+            self.size += sum(map(len, texts)) + CHUNK_BYTES * len(texts)
         else:
             part = Part(item.attempt, number, step, texts, item.restarts)
             self._parts.append(part)
@@ -127,7 +127,7 @@ class BufferedStream:
                 continue
             count = 0
             while self.size > bytes_max:
-                self.size -= len(part.texts[count]) + PIECE_BYTES
+                self.size -= len(part.texts[count]) + CHUNK_BYTES
                 count += 1
             del part.texts[:count]
             part.first += count
@@ -148,7 +148,7 @@ class BufferedStream:
         while at and self._parts[at - 1].last > place:
             at -= 1
         for part in self._parts[at:]:
-            if len(events) > TOLD_BYTES:
+            if len(events) > SEND_BYTES:
                 return place
             attempt, first = part.attempt, part.first
             skipped = max(place[1] + 1 - first, 0) if attempt == place[0] else 0
@@ -169,7 +169,7 @@ class BufferedStream:
                     attempt, number, tail, text, step,
                 )  # fmt: skip
                 place = attempt, number
-                if len(events) > TOLD_BYTES:
+                if len(events) > SEND_BYTES:
                     return place
         # The attempt has ended. A bare id is no event, but the reader remembers it.
         if place < self.last:

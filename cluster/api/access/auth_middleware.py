@@ -27,7 +27,7 @@ from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.access.unapplied_keys import UnappliedKeys, keys_changed
-from cluster.api.endpoint_framework import Endpoint, Served
+from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm
 from cluster.api.http.forwarding import SESSION
@@ -51,7 +51,7 @@ WAITING_MAX = 1_000
 LOCAL_KEYRING = web.RequestKey("local_keyring", Keyring)
 
 
-class Guesses:
+class WrongKeyThrottle:
     """Throttles requests with wrong keys, per client address. Requests with a valid key are never
     delayed, even from the same address."""
 
@@ -94,8 +94,8 @@ class Guard:
         self._services = services
         self._keyring = keyring
         self.unapplied = UnappliedKeys(services, keyring)
-        self._guesses = Guesses()
-        self._keyless = Guesses("workers without a key")
+        self._guesses = WrongKeyThrottle()
+        self._keyless = WrongKeyThrottle("workers without a key")
         self._submissions = submissions
         services.metrics.add_gauges(lambda: {"quorate_access_refused": self._guesses.total})
 
@@ -108,7 +108,7 @@ class Guard:
             if not keyring.is_on:
                 handler = _until_keys_are_on(keyring, served, handler)
                 handler = self._checked_afterwards(served.endpoint, handler)
-        if not keyring.is_on or not isinstance(served, Served):
+        if not keyring.is_on or not isinstance(served, EndpointHandler):
             WHO.set(ANYBODY)  # Requests on one connection share a context.
             SIGNER.set("")
             return await handler(request)
@@ -182,7 +182,7 @@ class Guard:
         """Checks a request's key again, after this node has caught up or become the leader while
         the request waited. Raises ProblemError unless the caller still has the same rights."""
         served = getattr(request.match_info.handler, "__self__", None)
-        if not self._keyring.is_on or not isinstance(served, Served):
+        if not self._keyring.is_on or not isinstance(served, EndpointHandler):
             return
         need = served.endpoint.need
         if need.is_open:
@@ -283,10 +283,10 @@ def access_state(request: web.Request, services: Services) -> State:
     return services.raft.state if keyring is None else keyring.state
 
 
-def _is_checked_only_here(served: object, request: web.Request) -> TypeGuard[Served]:
+def _is_checked_only_here(served: object, request: web.Request) -> TypeGuard[EndpointHandler]:
     """Whether the response depends on the caller's key, and comes from this node's state as it is.
     The leader checks forwarded requests, and `check_again` checks linearizable reads."""
-    if not isinstance(served, Served):
+    if not isinstance(served, EndpointHandler):
         return False
     endpoint, need = served.endpoint, served.endpoint.need
     if need.is_open and not need.tells_who and endpoint.path != "/readyz":
@@ -294,7 +294,7 @@ def _is_checked_only_here(served: object, request: web.Request) -> TypeGuard[Ser
     return endpoint.local or endpoint.level_of(request) == "stale"
 
 
-def _until_keys_are_on(keyring: Keyring, served: Served, handler: Handler) -> Handler:
+def _until_keys_are_on(keyring: Keyring, served: EndpointHandler, handler: Handler) -> Handler:
     """Makes a stream or long poll end if this node learns that its caller needs a key."""
     need = served.endpoint.need
     if need.is_open or not is_long_lived(served.endpoint):

@@ -13,7 +13,7 @@ from cluster.api.access.principals import Keyring
 from cluster.api.access.role_permissions import Need
 from cluster.api.endpoint_framework import Endpoint
 
-LOOK_S = 0.5
+CHECK_INTERVAL_S = 0.5
 
 
 def is_long_lived(endpoint: Endpoint) -> bool:
@@ -35,11 +35,11 @@ def close_when_key_ends(
         nonlocal timer
         who = keyring.holder(credential)
         if who is not None and who.may(need):
-            timer = loop.call_later(LOOK_S, check_key)
+            timer = loop.call_later(CHECK_INTERVAL_S, check_key)
         elif request.transport is not None:
             request.transport.close()
 
-    timer = loop.call_later(LOOK_S, check_key)
+    timer = loop.call_later(CHECK_INTERVAL_S, check_key)
     try:
         yield
     finally:

@@ -64,7 +64,7 @@ class Issuers:
     async def close(self) -> None:
         await self._outgoing.close()
 
-    async def told(self, sign_on: SignOn) -> IssuerMetadata:
+    async def metadata_of(self, sign_on: SignOn) -> IssuerMetadata:
         """Returns the issuer's discovery metadata. Raises ProblemError."""
         return (await self._discover(sign_on.issuer, FRESH_SECONDS)).told
 
@@ -95,7 +95,7 @@ class Issuers:
 
     async def redeem(self, sign_on: SignOn, secret: str, fields: Mapping[str, str]) -> str:
         """Exchanges a browser's authorization code for an ID token. Raises ProblemError."""
-        told = await self.told(sign_on)
+        told = await self.metadata_of(sign_on)
         form = {"grant_type": "authorization_code", "client_id": sign_on.client_id, **fields}
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
         if secret and told.takes_secret_in_form:

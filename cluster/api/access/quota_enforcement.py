@@ -108,7 +108,7 @@ class SubmissionQuotas:
         """Counts a request of `size` bytes. Raises ProblemError if it exceeds this minute's
         quota."""
         self.require(services, who, size)
-        self.book(who, size)
+        self.record_usage(who, size)
 
     def require(self, services: Services, who: Principal, size: int) -> None:
         """Raises ProblemError if one more request of `size` bytes would exceed a quota."""
@@ -129,13 +129,13 @@ class SubmissionQuotas:
             detail = f"{sent} bytes were sent this minute, and this request has {size}"
             raise self._late("bytes_per_minute", row.bytes_max, who, detail)
 
-    def book(self, who: Principal, size: int) -> None:
+    def record_usage(self, who: Principal, size: int) -> None:
         if who.id:
             self._requests[who.counted_as] += 1
             self._bytes[who.tenant] += size
 
     def take_back(self, who: Principal, size: int) -> None:
-        """Reverses `book` for a request that will be counted elsewhere."""
+        """Reverses `record_usage` for a request that will be counted elsewhere."""
         if who.id:
             self._requests[who.counted_as] -= 1
             self._bytes[who.tenant] -= size

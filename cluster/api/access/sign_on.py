@@ -147,7 +147,7 @@ async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
         ms(asked.session_seconds),
         tuple(Grant(g.claim, g.value, g.role, g.tenant or "") for g in asked.grants),
     )
-    await call.kept(Issuers).told(row)
+    await call.kept(Issuers).metadata_of(row)
     await propose(call.services, SetSignOn(row))
     return _answer(row)
 
@@ -199,7 +199,7 @@ async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
 )
 async def start(call: Call[None, StartQuery]) -> web.Response:
     request, row = call.request, _stored(call.services, call.query.sign_on)
-    told = await call.kept(Issuers).told(row)
+    told = await call.kept(Issuers).metadata_of(row)
     scheme = scheme_of(request)
     attempt = _Attempt(
         row.name,

@@ -26,12 +26,15 @@ from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import Keys
 from cluster.machine.audit.tenant_retention import tenant_in
 from cluster.machine.audit.trail import NULL, Entry
-from cluster.machine.nouns import NOUNS
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 
-# The words in a target that precede a tenant's resource name (THINGS) or a tenant name (TENANTS).
-THINGS = "|".join(words for noun in NOUNS for words in noun.of_tenants)
-TENANTS = [words for noun in NOUNS for words in noun.tenants]
+# The words in a target that precede a tenant's resource name (RESOURCE_PATTERN) or a tenant name
+# (TENANTS).
+RESOURCE_PATTERN = "|".join(
+    words for resource_type in RESOURCE_TYPES for words in resource_type.of_tenants
+)
+TENANTS = [words for resource_type in RESOURCE_TYPES for words in resource_type.tenants]
 # The fields that hold names of a tenant's resources.
 NAMES = ("queue", "queues", "subject", "notify")
 QUEUE = b'"queue":"'
@@ -42,14 +45,14 @@ SCAN_BATCH = 50  # The entries scanned between chances to yield to the event loo
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
-class Words:
+class TenantEntryMatcher:
     """Recognizes the audit entries of one tenant."""
 
     def __init__(self, tenant: str, keys: Keys) -> None:
         self._tenant, self._prefix, self._bytes = tenant, prefix_of(tenant), tenant.encode()
         # Nodes of earlier releases sign without the tenant.
         self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
-        self._thing = re.compile(f"^({THINGS}) {re.escape(self._prefix)}")
+        self._thing = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
         self._whole = {f"{words} {tenant}" for words in TENANTS}
         # A quotation mark inside a JSON string is escaped, so these patterns only match fields.
         self._key = f'"tenant":"{tenant}"'.encode()
@@ -145,7 +148,7 @@ async def own_page(
 ) -> tuple[list[Entry], str | None]:
     """Returns a page of the tenant's entries, newest first, and the cursor of the next page."""
     state, slices = services.raft.state, Slices(services.clock)
-    words, opening = Words(tenant, views.keys(state)), views.opening(state)
+    words, opening = TenantEntryMatcher(tenant, views.keys(state)), views.opening(state)
     secret = opening.node_secret if opening is not None else b""
 
     def mark_of(entry: Entry) -> bytes:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.api.access.principals import WHO
 from cluster.api.jobs.name_validation import refuse
-from cluster.machine.access.tenant_task_names import OF_TENANT, named, told
+from cluster.machine.access.tenant_task_names import OF_TENANT, display_name, named
 
 
 def require_tenant(name: str, pointer: str) -> None:
@@ -33,7 +33,7 @@ def shown_task(name: str) -> str:
     """Converts the stored name of a task, or of another subject of a setting, for the caller."""
     if OF_TENANT not in name:
         return shown(name)
-    return told(name.removeprefix(named(WHO.get().tenant, "")))
+    return display_name(name.removeprefix(named(WHO.get().tenant, "")))
 
 
 def shown(name: str) -> str:

@@ -27,7 +27,7 @@ routes = Routes("stats")
 EVERY_SECONDS = 0.5
 SILENT_SECONDS = 15.0  # The interval of keep-alive comments.
 WAITING_MAX = 20  # The most events buffered per reader (ten seconds).
-LIFE_SECONDS = 600.0  # After this time the browser must reconnect and authenticate again.
+STREAM_SECONDS_MAX = 600.0  # After this time the browser must reconnect and authenticate again.
 BEHIND_SECONDS = 2.0  # The longest wait for this node to catch up with the reader's last event.
 LAST_EVENT = Header(
     "Last-Event-ID", "The id of the last event that the client received from any node"
@@ -171,7 +171,7 @@ async def stream_counts(call: Call[None, Query]) -> web.StreamResponse:
     if call.request.method == "HEAD":  # A body would be read as the next response.
         return response
     await _catch_up(call)
-    ends_s = loop.time() + LIFE_SECONDS
+    ends_s = loop.time() + STREAM_SECONDS_MAX
     with call.request.app[STREAM].reader() as reader:
         await response.prepare(call.request)
         with contextlib.suppress(ConnectionError):  # The browser has disconnected.

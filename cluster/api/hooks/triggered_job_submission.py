@@ -16,7 +16,7 @@ from cluster.api.access.role_permissions import ROLES
 from cluster.api.errors import ProblemError, require_rules
 from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.attach_keys_and_metadata import Said
+from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.jobs.request_to_job_groups import group_alone
@@ -138,7 +138,7 @@ def _request(job: StartedRequest, payload: bytes) -> JobRequest:
 
 
 async def start(
-    services: Services, groups: list[JobGroup], key: RequestKey, keys: Sequence[Said]
+    services: Services, groups: list[JobGroup], key: RequestKey, keys: Sequence[KeysOrNotes]
 ) -> Submitted:
     """Submits the jobs. A repeat of an accepted request gets the original result, even if the queue
     has filled up since. If this raises ProblemError, no job was started."""

@@ -164,7 +164,7 @@ def _count_refusal(request: web.Request, problem: ProblemError) -> None:
     if hooks(request.app[SERVICES].raft.state).find(name) is not None:
         counts = request.app[KEPT].of(Counters).of(name)
         counts.refused += 1
-        counts.refusal = _inert(problem.detail.removeprefix(REFUSED))
+        counts.refusal = _escape_encryption_marks(problem.detail.removeprefix(REFUSED))
 
 
 @routes.add(
@@ -232,11 +232,11 @@ def _ignored(
     counts: Counts, reason: str, job_id: str | None = None, challenge: str | None = None
 ) -> HookDelivery:
     counts.ignored += 1
-    counts.ignored_reason = _inert(reason)
+    counts.ignored_reason = _escape_encryption_marks(reason)
     return HookDelivery(job_id, False, challenge, reason)
 
 
-def _inert(reason: str) -> str:
+def _escape_encryption_marks(reason: str) -> str:
     """A reason may quote the sender, whose text must never be decrypted as if it were stored."""
     return repaired_text(reason).replace(MARK.decode(), "qbox_")
 

@@ -15,7 +15,7 @@ import msgspec
 from cluster.api.errors import ProblemError
 from cluster.machine.base.yielding_generators import Steps
 
-PIECE_BYTES = 256 << 10
+CHUNK_BYTES = 256 << 10
 
 _BEGINNING = re.compile(rb'\s*(\{\s*"[^"\\]{1,64}")')
 _PLACE = re.compile(r"\(byte (\d+)\)")
@@ -23,7 +23,7 @@ _COMMA = 0x2C
 _pass_over = msgspec.json.Decoder(msgspec.Raw).decode
 
 
-def read_in_pieces(
+def read_in_chunks(
     raw: bytes, start: int, end: int, read: Callable[[bytes], Steps[None]]
 ) -> Steps[None]:
     """Passes the list items between `start` and `end` to `read`, as several shorter JSON lists.
@@ -52,10 +52,10 @@ def read_in_pieces(
 
 def _guess(raw: bytes, at: int, end: int, beginning: bytes) -> int:
     """Guesses the offset of the comma that ends the next chunk. Returns 0 if it has no guess."""
-    wanted = at + PIECE_BYTES
+    wanted = at + CHUNK_BYTES
     if wanted >= end:
         return end
-    found = raw.find(beginning, wanted, wanted + PIECE_BYTES)
+    found = raw.find(beginning, wanted, wanted + CHUNK_BYTES)
     comma = raw.rfind(b",", at, found) if found > 0 else -1
     return 0 if comma < 0 or raw[comma + 1 : found].strip() else comma
 
@@ -63,7 +63,7 @@ def _guess(raw: bytes, at: int, end: int, beginning: bytes) -> int:
 def _pass_items(raw: bytes, at: int, end: int) -> Steps[int]:
     """Skips about one chunk of items. Returns the offset of the following comma, or `end`."""
     text, item = memoryview(raw)[:end], at
-    while item - at < PIECE_BYTES:
+    while item - at < CHUNK_BYTES:
         try:
             _pass_over(text[item:])
         except msgspec.DecodeError as error:

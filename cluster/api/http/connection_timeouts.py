@@ -53,7 +53,7 @@ class Malformed:
             )  # fmt: skip
 
 
-class Shortcut(Protocol):
+class FastPath(Protocol):
     """A fast path that can take over a connection for certain requests."""
 
     def suits(self, received: bytes) -> bool:
@@ -83,7 +83,7 @@ class Connection(web.RequestHandler):
         self,
         server: web.Server,
         malformed: Malformed,
-        shortcut: Shortcut | None = None,
+        shortcut: FastPath | None = None,
         stays_for: int = 0,
     ) -> None:
         """`stays_for`: how many requests that suit the shortcut are served here first."""
@@ -106,7 +106,7 @@ class Connection(web.RequestHandler):
         if self._stall_timer is None and not self._upgraded:
             self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
 
-    def _hands_over(self, shortcut: Shortcut, data: bytes) -> bool:
+    def _hands_over(self, shortcut: FastPath, data: bytes) -> bool:
         left_bytes = self._left_bytes
         waits = self._waiter is not None and not (self._messages or self._close)
         suits = left_bytes == 0 and waits and self._current_request is None and shortcut.suits(data)

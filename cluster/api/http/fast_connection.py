@@ -23,7 +23,7 @@ from cluster.api.http.minimal_http import (
     plain_wait,
 )
 
-LOOK_S = 15.0
+CHECK_INTERVAL_S = 15.0
 _GET = ord("G")
 
 
@@ -64,7 +64,9 @@ class FastConnections:
     def add(self, connection: FastConnection) -> None:
         self._fast_connections.add(connection)
         if self._idle_timer is None:
-            self._idle_timer = asyncio.get_running_loop().call_later(LOOK_S, self._check_idle)
+            self._idle_timer = asyncio.get_running_loop().call_later(
+                CHECK_INTERVAL_S, self._check_idle
+            )
 
     def discard(self, connection: FastConnection) -> None:
         self._fast_connections.discard(connection)
@@ -79,7 +81,9 @@ class FastConnections:
         for connection in list(self._fast_connections):
             connection.close_if_idle()
         if self._fast_connections:
-            self._idle_timer = asyncio.get_running_loop().call_later(LOOK_S, self._check_idle)
+            self._idle_timer = asyncio.get_running_loop().call_later(
+                CHECK_INTERVAL_S, self._check_idle
+            )
 
 
 class FastConnection(asyncio.Protocol):
@@ -187,6 +191,6 @@ class FastConnection(asyncio.Protocol):
         with a request in progress is never idle."""
         self._idle_checks += 1
         timeout_s = SILENT_S if self._received else KEEP_ALIVE_S
-        is_over = (self._idle_checks - 1) * LOOK_S >= timeout_s
+        is_over = (self._idle_checks - 1) * CHECK_INTERVAL_S >= timeout_s
         if is_over and not self._length and self._transport is not None:
             self._transport.close()

@@ -224,7 +224,7 @@ class Acceptor:
         except BaseException:
             services.under_way.end(quotas)
             raise
-        self._submissions.book(who, head.length)
+        self._submissions.record_usage(who, head.length)
         self.submitted_total += 1
         future.add_done_callback(partial(self._one_done, who, head, quotas, reply))
         return True
@@ -258,7 +258,7 @@ class Acceptor:
         except Exception:
             # Nothing was submitted. The ordinary server rejects it or waits for quota.
             return False
-        self._submissions.book(who, few.size)
+        self._submissions.record_usage(who, few.size)
         self.submitted_total += 1
         future.add_done_callback(partial(self._done, who, few.head, reply))
         return True

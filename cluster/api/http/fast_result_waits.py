@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.expired_key_disconnect import LOOK_S
+from cluster.api.access.expired_key_disconnect import CHECK_INTERVAL_S
 from cluster.api.access.principals import WHO, Keyring, Principal
 from cluster.api.access.response_decryption import AT_ONCE_BYTES
 from cluster.api.access.response_decryption import plain as opened
@@ -29,7 +29,8 @@ Reply = Callable[[bytes | None], None]
 
 class JobWaits:
     """The waiting requests of one listener. They share one timer, which checks their keys every
-    LOOK_S. Only a request whose time ends before the next check gets a timer of its own."""
+    CHECK_INTERVAL_S. Only a request whose time ends before the next check gets a timer of its
+    own."""
 
     def __init__(self, services: Services, keyring: Keyring) -> None:
         self._services = services
@@ -53,8 +54,8 @@ class JobWaits:
         waiting = self._waiting[reply] = _Waiting(self, request, reply, loop)
         services.waiters.watch(job_id, waiting)
         if self._check is None:
-            self._check = loop.call_later(LOOK_S, self._check_all)
-        if request.seconds <= LOOK_S:
+            self._check = loop.call_later(CHECK_INTERVAL_S, self._check_all)
+        if request.seconds <= CHECK_INTERVAL_S:
             waiting.start_timer()
         return True
 
@@ -82,8 +83,8 @@ class JobWaits:
 
     def _check_all(self) -> None:
         loop = asyncio.get_running_loop()
-        self._check = loop.call_later(LOOK_S, self._check_all) if self._waiting else None
-        next_check_at = loop.time() + LOOK_S
+        self._check = loop.call_later(CHECK_INTERVAL_S, self._check_all) if self._waiting else None
+        next_check_at = loop.time() + CHECK_INTERVAL_S
         for waiting in list(self._waiting.values()):
             if self._reader(waiting.request.credential) is None:
                 self.end(waiting)  # The ordinary server then refuses the key.

@@ -14,7 +14,7 @@ from cluster.backup.tar_format import Extent
 
 SLICE_BYTES = 16 << 20
 SILENCE_S = 60.0  # timeout for a client that reads nothing
-BUFFER_LOOK_S = 0.001
+BUFFER_POLL_S = 0.001
 
 
 async def send(
@@ -32,10 +32,10 @@ async def send(
         if isinstance(part, bytes):
             await response.write(part)
         elif request.transport is not None and request.transport.get_extra_info("sslcontext"):
-            pieces = part.pieces()
-            while piece := await asyncio.to_thread(next, pieces, b""):
-                await response.write(piece)
-                await asyncio.sleep(rest_s(len(piece)))
+            chunks = part.pieces()
+            while chunk := await asyncio.to_thread(next, chunks, b""):
+                await response.write(chunk)
+                await asyncio.sleep(rest_s(len(chunk)))
         else:
             await _send_extent(request, part, rest_s)
     await response.write_eof()
@@ -49,7 +49,7 @@ async def _send_extent(
     while extent.sent < extent.size:
         transport = request.transport
         while transport is not None and transport.get_write_buffer_size():
-            await asyncio.sleep(BUFFER_LOOK_S)
+            await asyncio.sleep(BUFFER_POLL_S)
             transport = request.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the client has disconnected")

@@ -23,8 +23,8 @@ from cluster.api.endpoint_framework import (
     DROPPED_BYTES_HEADER,
     SERVICES,
     Endpoint,
+    EndpointHandler,
     ReadQuery,
-    Served,
 )
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
 from cluster.api.http.client_disconnect import ClientLeftError, while_connected
@@ -130,7 +130,7 @@ class Forwarding:
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         served = getattr(request.match_info.handler, "__self__", None)
-        if not isinstance(served, Served) or served.endpoint.local:
+        if not isinstance(served, EndpointHandler) or served.endpoint.local:
             return await handler(request)
         level = served.endpoint.level_of(request)
         if level is not None and level != "leader":
@@ -328,17 +328,17 @@ async def _body(
     # A body that has fully arrived or was already read needs no streaming.
     if request.content.is_eof():
         return await request.read()
-    return _pieces(request.content, limit, patience_s)
+    return _chunks(request.content, limit, patience_s)
 
 
-async def _pieces(
+async def _chunks(
     content: aiohttp.StreamReader, limit: asyncio.Timeout, patience_s: float
 ) -> AsyncIterator[bytes]:
     """Streams a request body, and extends the deadline after each chunk."""
     loop = asyncio.get_running_loop()
-    async for piece in content.iter_any():
+    async for chunk in content.iter_any():
         _move(limit, loop.time() + patience_s)
-        yield piece
+        yield chunk
     _move(limit, loop.time() + patience_s)
 
 

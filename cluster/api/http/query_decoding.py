@@ -97,7 +97,7 @@ def _reader(kind: Any) -> Callable[[str], object] | None:
         case inspect.UnionType():
             return next(filter(None, map(_reader, kind.types)), None)
         case inspect.DateTimeType():
-            return _moment
+            return _timestamp
         case inspect.BoolType():
             return parse_switch
         case inspect.FloatType():  # Every float parameter is a duration in seconds.
@@ -105,5 +105,5 @@ def _reader(kind: Any) -> Callable[[str], object] | None:
     return None
 
 
-def _moment(text: str) -> datetime:
+def _timestamp(text: str) -> datetime:
     return parse_moment(_LOST_PLUS.sub(r"\1+", text))

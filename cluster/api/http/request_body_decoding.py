@@ -27,7 +27,7 @@ from cluster.api.http.validation_hints import (
     rule,
     similar_field,
 )
-from cluster.api.msgpack_to_json import PIECE_BYTES, to_json
+from cluster.api.msgpack_to_json import CHUNK_BYTES, to_json
 from cluster.clock import Clock
 from cluster.machine.base.yielding_generators import Steps, at_once
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
@@ -55,7 +55,7 @@ _BOUND_WORDS = {  # the subject, and the fault for a maximum and for a minimum
 }
 _NUMBER = re.compile(rb"-?\d{1,19}(?:\.\d{1,99})?(?:[eE][+-]?\d\d?)?")
 START_BYTES = 24  # how much of a non-JSON body an error quotes
-TOLD_CHARACTERS = 4_000  # kept from each end of an error that quotes the body
+REPORTED_CHARACTERS = 4_000  # kept from each end of an error that quotes the body
 ITEMS_AT_ONCE = 30_000  # Any this many items decode in a few ms.
 WHOLE_PLACES_MIN = 20  # Fixes of `3.0` to `3` allowed in any body. Each one decodes it again.
 WHOLE_BYTES_MAX = 4 << 20  # the total bytes that further fixes may decode
@@ -117,9 +117,9 @@ def _place(error: msgspec.ValidationError) -> tuple[str, list[str]]:
 
 def _shortened(text: str) -> str:
     """Cuts the middle out of a very long error message. The path at its end is kept."""
-    if len(text) <= 2 * TOLD_CHARACTERS:
+    if len(text) <= 2 * REPORTED_CHARACTERS:
         return text
-    return f"{text[:TOLD_CHARACTERS]}...{text[-TOLD_CHARACTERS:]}"
+    return f"{text[:REPORTED_CHARACTERS]}...{text[-REPORTED_CHARACTERS:]}"
 
 
 def decode_with_integral_floats(
@@ -189,7 +189,7 @@ def explain_read_only_fields(
 ) -> ProblemError:
     """Improves the error for a client that sent a GET response back as an update. The new error
     lists all read-only fields at once, instead of one per attempt."""
-    if "there is no field" not in problem.detail or len(raw) > PIECE_BYTES:
+    if "there is no field" not in problem.detail or len(raw) > CHUNK_BYTES:
         return problem
     with suppress(msgspec.DecodeError, ProblemError):
         names = response_only_fields(kind, answer, _fields_of(as_utf8(raw, None)))
@@ -246,7 +246,7 @@ class BodyDecoder(Generic[T]):
 
     async def read(self, raw: bytes, content_type: str | None, clock: Clock) -> T:
         """Decodes like `decode`, but lets other tasks run while a large body is processed."""
-        if len(raw) <= PIECE_BYTES:
+        if len(raw) <= CHUNK_BYTES:
             return self.decode(raw, content_type)
         slices = Slices(clock)
         if media_type(content_type) in MSGPACK_TYPES:

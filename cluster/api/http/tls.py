@@ -15,7 +15,7 @@ from cluster.settings import Settings
 
 log = logging.getLogger("quorate.api")
 
-LOOK_S = 5.0
+CHECK_INTERVAL_S = 5.0
 Stamps = tuple[tuple[int, int, int], ...]
 
 

@@ -19,11 +19,13 @@ from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyCommand, Ke
 
 # A job's keys: a plain mapping of names to values, a `KeySet` if there is more, or None.
 Keyed = Mapping[str, str] | KeySet | None
-Said = Keyed | Noted
+KeysOrNotes = Keyed | Noted
 AttachCommands = list[KeyCommand | NoteJobs | AdvanceFunctions]
 
 
-def key_and_note_commands(services: Services, extras: Sequence[Said]) -> Steps[AttachCommands]:
+def key_and_note_commands(
+    services: Services, extras: Sequence[KeysOrNotes]
+) -> Steps[AttachCommands]:
     """Builds the commands that attach keys and notes to submitted jobs. `extras` has one item per
     job, in submission order. Raises ProblemError."""
     if Noted not in set(map(type, extras)):
@@ -44,7 +46,7 @@ def require_notes(services: Services) -> None:
     require_level(services.raft.feature_level, RELAYS, "descriptions and metadata of jobs need")
 
 
-def note_jobs(extras: Sequence[Said]) -> NoteJobs:
+def note_jobs(extras: Sequence[KeysOrNotes]) -> NoteJobs:
     """Builds the command that attaches these jobs' notes. Equal notes are stored once."""
     texts: dict[bytes, int] = {}
     column = [

@@ -21,7 +21,7 @@ from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
-from cluster.api.jobs.job_dependencies import LOOKS_MAX, with_known_jobs
+from cluster.api.jobs.job_dependencies import CHECKS_MAX, with_known_jobs
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
 from cluster.api.jobs.request_to_job_groups import callback_of, group_alone
@@ -154,7 +154,7 @@ def refused(code: int) -> wire.MoveAnswer:
 async def call_again(services: Services, worker_id: int, move: wire.Move) -> wire.MoveAnswer:
     """Retries a call that refers to finished jobs, after looking up their outcomes in the
     history."""
-    for _ in range(LOOKS_MAX):
+    for _ in range(CHECKS_MAX):
         caller = wait_reasons.live_row(services.raft.state, parse_job_id(move.job_id))
         if caller is None:
             return refused(Rejected.STALE_ATTEMPT)

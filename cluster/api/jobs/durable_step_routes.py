@@ -38,11 +38,11 @@ from cluster.machine.durable.step_journal import (
     Await,
     Close,
     Function,
+    JournalOperation,
     Leave,
     Record,
     Renew,
     Save,
-    Says,
     Wait,
 )
 from cluster.machine.feature_level_support import RELAYS
@@ -99,12 +99,12 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     services, body = call.services, call.body
     require_level(services.raft.feature_level, RELAYS, "steps of functions need")
     worker_id = 0 if body.worker_id is None else parse_worker_id(body.worker_id)
-    booked, answers = list[tuple[int, Says]](), [wire.MoveAnswer()] * len(body.moves)
+    proposed, answers = list[tuple[int, JournalOperation]](), [wire.MoveAnswer()] * len(body.moves)
     faulty = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
     codes, now_ms = list[int](), services.raft.now_ms
 
     async def propose_so_far() -> None:
-        moves = [operation for _, operation in booked[len(codes) :]]
+        moves = [operation for _, operation in proposed[len(codes) :]]
         outcome = await _propose_moves(services, worker_id, moves)
         faulty.update(
             operation.job_id for operation, code in zip(moves, outcome, strict=True) if code
@@ -134,10 +134,10 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
                 answers[place] = refused(Rejected.AFTER_REFUSED)
                 continue
             answers[place] = wire.MoveAnswer(seconds=pause_ms / 1000)
-            booked.append((place, command))
+            proposed.append((place, command))
         await propose_so_far()
     saved = dict[int, list[int]]()  # the positions of the saved records, by job
-    for (place, operation), code in zip(booked, codes, strict=True):
+    for (place, operation), code in zip(proposed, codes, strict=True):
         if code == Rejected.JOB_OVER:
             answers[place] = await call_again(services, worker_id, body.moves[place])
         elif code:
@@ -179,7 +179,9 @@ def last_own(services: Services, job_id: int, before: int) -> int:
     return number
 
 
-async def _propose_moves(services: Services, worker_id: int, moves: list[Says]) -> list[int]:
+async def _propose_moves(
+    services: Services, worker_id: int, moves: list[JournalOperation]
+) -> list[int]:
     if not moves:
         return []
     command = AdvanceFunctions(worker_id, [*moves])
@@ -198,7 +200,7 @@ async def _propose_moves(services: Services, worker_id: int, moves: list[Says]) 
 
 async def _prepared(
     services: Services, job_id: int, move: wire.Move, now_ms: int
-) -> tuple[Says, int, Sequence[Quota]]:
+) -> tuple[JournalOperation, int, Sequence[Quota]]:
     """Validates a move. Returns its log record, the retry delay in ms, and the quotas to reserve.
     Raises ProblemError if the move cannot be saved."""
     job = wait_reasons.live_row(services.raft.state, job_id)
@@ -233,7 +235,7 @@ async def _prepared(
 
 def _command(
     services: Services, now_ms: int, job_id: int, retry: RetrySpec, move: wire.Move
-) -> tuple[Says, int]:
+) -> tuple[JournalOperation, int]:
     """Converts a move to its log record. Also returns the retry delay of a failed step in ms."""
     who = job_id, move.attempt, move.number
     name, took_ms = bytes(move.name), ms(move.seconds)

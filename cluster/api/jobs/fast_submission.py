@@ -17,7 +17,7 @@ from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LONE, Head
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
-from cluster.api.jobs.attach_keys_and_metadata import Said, note_jobs, require_notes
+from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, note_jobs, require_notes
 from cluster.api.jobs.declared_task_defaults import (
     given_options,
     has_declarations,
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 UNLIKE_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if it groups quickly.
 # The groups, the first request of each group, and each job's keys and notes. An empty list of
 # groups means that the fast path cannot handle the request.
-Read = tuple[list[JobGroup], Sequence[JobRequest], Sequence[Said]]
+Read = tuple[list[JobGroup], Sequence[JobRequest], Sequence[KeysOrNotes]]
 
 
 class FastSubmission(Struct, array_like=True):

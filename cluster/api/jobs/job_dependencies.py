@@ -23,7 +23,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import cause_text
 from cluster.machine.jobs.links.commands import DatedGroup, Dependency, LinkedGroup, SubmitDated
 
-LOOKS_MAX = 5  # A dependency may end between the lookup and the commit, which forces a retry.
+CHECKS_MAX = 5  # A dependency may end between the lookup and the commit, which forces a retry.
 
 
 class UnknownJobs(ProblemError):
@@ -54,7 +54,7 @@ async def submit_linked(
     """Create the jobs of all groups in one command. Raises ProblemError."""
     require_links(services)
     result: Result = Rejected.FINISHED
-    for _ in range(LOOKS_MAX):
+    for _ in range(CHECKS_MAX):
         known: dict[int, Dependency] = {}
         resolved, slices = list[LinkedGroup](), Slices(services.clock)
         count, unknown = 0, dict[int, ProblemError]()

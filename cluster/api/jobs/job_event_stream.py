@@ -31,10 +31,10 @@ from quorate.wire.parsing.log_tail_diff import added, added_since, place
 
 routes = Routes("jobs")
 
-LOOK_SECONDS = 0.25  # The end of the job is sent without waiting for the next poll.
+POLL_SECONDS = 0.25  # The end of the job is sent without waiting for the next poll.
 SILENT_SECONDS = 15.0  # idle time before a keep-alive comment is sent
 LATE_SECONDS = 30.0  # A client that reads nothing for this long is disconnected.
-LIFE_SECONDS = 600.0  # After this time the stream ends and the client reconnects.
+STREAM_SECONDS_MAX = 600.0  # After this time the stream ends and the client reconnects.
 END = "end"
 ATTEMPTS_IN_ID = 3  # An event id has the log positions of this many latest attempts.
 DIGITS_MAX = 10
@@ -103,7 +103,7 @@ class JobEvents:
         if lifecycle.is_finished(view.state):
             yield self.event("end", job)
 
-    def pieces(self, sent: BufferedStream | None) -> bytes:
+    def chunk_events(self, sent: BufferedStream | None) -> bytes:
         """Returns events for the next unsent chunks, or b"" if there are none."""
         if sent is None or self.place >= sent.last:
             return b""
@@ -189,13 +189,13 @@ class EventWriter:
 
     async def run(self, view: JobView) -> None:
         services, loop = self._services, self._loop
-        ends_s, led = loop.time() + LIFE_SECONDS, services.raft.is_leader
+        ends_s, led = loop.time() + STREAM_SECONDS_MAX, services.raft.is_leader
         with services.live.pieces.reader(view.id) as news:
             while services.raft.is_leader or not led:  # Stop if leadership is lost.
-                next_poll_s = loop.time() + LOOK_SECONDS
+                next_poll_s = loop.time() + POLL_SECONDS
                 self.limit.reschedule(next_poll_s + LATE_SECONDS)
                 has_ended = lifecycle.is_finished(view.state)
-                await self._write_pieces(view)
+                await self._write_chunks(view)
                 if has_ended and self._may_lack_some(view):
                     has_ended = False
                 else:
@@ -224,14 +224,14 @@ class EventWriter:
             await news.wait()
             timer.cancel()
             news.clear()
-            await self._write_pieces(view)
+            await self._write_chunks(view)
 
     async def _write(self, text: bytes) -> None:
         await self._response.write(text)
         self._last_write_s = self._loop.time()
 
-    async def _write_pieces(self, view: JobView) -> None:
-        while text := self._past_end(view) or self._next_pieces(view):
+    async def _write_chunks(self, view: JobView) -> None:
+        while text := self._past_end(view) or self._next_chunks(view):
             await self._write(text)
 
     def _past_end(self, view: JobView) -> bytes:
@@ -242,14 +242,14 @@ class EventWriter:
             return b""
         return self._events.move_to((attempt + 1, 0))
 
-    def _next_pieces(self, view: JobView) -> bytes:
+    def _next_chunks(self, view: JobView) -> bytes:
         sent, (attempt, number) = self._sent(view), self._events.place
         board = self._services.live.pieces
         if sent is not None and number and sent.last[0] > attempt and not sent.known(attempt):
             is_awaited = board.is_young and attempt not in board.ends_of(view.id)
             if is_awaited and not sent.is_whole:
                 return b""  # The worker of the reader's attempt may still report where it ended.
-        return self._events.pieces(sent)
+        return self._events.chunk_events(sent)
 
     def _sent(self, view: JobView) -> BufferedStream | None:
         return self._services.live.pieces.sent(view.id, view.worker_id, view.attempt)

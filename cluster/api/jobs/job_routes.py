@@ -15,7 +15,7 @@ from cluster.api.access.queue_scope import only_own, require_queue
 from cluster.api.access.response_decryption import plain
 from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import own
-from cluster.api.endpoint_framework import Also, Call, Empty, Query, Routes, respond
+from cluster.api.endpoint_framework import Call, Empty, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
@@ -101,8 +101,10 @@ TIME_DEPENDENT = NO_ROOM | {"validation"}
     answer=wire.JobView,
     status=201,
     also=(
-        Also(201, ScheduleView, "The request had `schedule`, and this schedule was created"),
-        Also(200, wire.JobView, "`unique_key` was already taken by this existing job"),
+        ExtraResponse(
+            201, ScheduleView, "The request had `schedule`, and this schedule was created"
+        ),
+        ExtraResponse(200, wire.JobView, "`unique_key` was already taken by this existing job"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "conflict", "idempotency_mismatch"),

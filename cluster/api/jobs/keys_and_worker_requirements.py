@@ -21,8 +21,8 @@ from quorate.wire.parsing.name_validation import is_printable
 
 CHARACTERS_AT_ONCE = 1 << 20
 NEEDS = "keys", "costs", "resources", "requires", "avoids", "prefers", "release"
-BESIDE = (*NEEDS, "description", "metadata")
-_beside, _NONE = attrgetter(*BESIDE), (None,) * len(BESIDE)
+SIDE_TABLE_FIELDS = (*NEEDS, "description", "metadata")
+_beside, _NONE = attrgetter(*SIDE_TABLE_FIELDS), (None,) * len(SIDE_TABLE_FIELDS)
 _needs, _NO_NEEDS = attrgetter(*NEEDS), (None,) * len(NEEDS)
 
 Keyed = JobRequest | LaterRequest | JobPatchRequest
@@ -110,7 +110,7 @@ def only_keys(request: JobRequest) -> dict[str, str] | None:
 def without_keys(request: JobRequest) -> None:
     """Clears the request's keys, requirements and notes, so that it can be compared for
     grouping."""
-    for name in BESIDE:
+    for name in SIDE_TABLE_FIELDS:
         if getattr(request, name) is not None:  # Reduced-field requests lack some fields.
             setattr(request, name, None)
 

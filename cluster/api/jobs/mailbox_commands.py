@@ -13,9 +13,9 @@ from cluster.machine.durable.step_journal import (
     Await,
     CloseMailbox,
     GiveBack,
+    JournalOperation,
     Publish,
     Reply,
-    Says,
     Wait,
 )
 from cluster.machine.feature_level_support import ISOLATION
@@ -29,7 +29,7 @@ from quorate.wire.parsing.stored_secret_references import quoted
 MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish", "close_mailbox"))
 
 
-def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Says:
+def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> JournalOperation:
     """Validates one mailbox operation and builds its record for the log. Raises ProblemError."""
     require_level(services.raft.feature_level, ISOLATION, "mailboxes need")
     who = job_id, move.attempt, move.number

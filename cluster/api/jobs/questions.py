@@ -40,7 +40,7 @@ from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.question_answer_validation import misfit, unknown_part
 
 SECRET_BYTES = 16  # sent as hex, so that no program cuts punctuation off the end of the link
-LOOKED_AT = 500  # questions scanned at a time when filtering by channel
+SCANNED_MAX = 500  # questions scanned at a time when filtering by channel
 PAGING = "pagerduty"  # This kind of channel pages people until an alert is resolved.
 
 routes = Routes("questions")
@@ -127,7 +127,7 @@ async def list_questions(call: Call[None, QuestionsQuery]) -> Page[wire.Question
     found = []
     while len(found) <= query.limit:
         queues = [name for name in table.of_queue if who.sees(name)] if who.queues else None
-        rows = table.page(queues, after, query.limit + 1 if query.to is None else LOOKED_AT)
+        rows = table.page(queues, after, query.limit + 1 if query.to is None else SCANNED_MAX)
         if not rows:
             break
         after = rows[-1].id

@@ -26,8 +26,8 @@ from cluster.step_result_spilling import with_values
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
 from quorate.wire.jobs import TimelineEvent
 
-NAMES_TOLD_MAX = 20
-WAITS_TOLD_MAX = 10
+NAMES_REPORTED_MAX = 20
+WAITS_REPORTED_MAX = 10
 NO_ROOM = f"the cluster is short of room for step results. {ADVICE}"
 
 
@@ -60,8 +60,8 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
     detail = "the job has saved no steps"
     if texts and WHO.get().sees_payloads:
         some = [*dict.fromkeys(texts)]
-        more = ", ..." if len(some) > NAMES_TOLD_MAX else ""
-        detail = f"its steps are: {', '.join(some[:NAMES_TOLD_MAX])}{more}"
+        more = ", ..." if len(some) > NAMES_REPORTED_MAX else ""
+        detail = f"its steps are: {', '.join(some[:NAMES_REPORTED_MAX])}{more}"
     elif texts:
         detail = "step names are shown only to API keys that may see payloads"
     raise refuse("/from_step", f"no step of this job is named {name_text(wanted)!r:.200}; {detail}")
@@ -112,7 +112,7 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     if row.cancellation() is not None:
         again = f"cancel it again at least {FORCE_AFTER_MS // 1000} seconds after the first time"
         yield f"it was cancelled and ends after its clean-up steps; to skip them, {again}", 0
-    for wait in row.waits[:WAITS_TOLD_MAX]:
+    for wait in row.waits[:WAITS_REPORTED_MAX]:
         what = f"job {wait.awaited_job}" if wait.awaited_job else _named(services, wait.name)
         if is_receive(wait):
             topics = " or ".join(name.removeprefix(MAILBOX) for name in wait.events)
@@ -125,7 +125,7 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
         until = f" until {time_text(wait.due_ms)}" if wait.due_ms else ""
         yield f"it waits for {what}{until}", wait.due_ms
     latest = {record.name: record for record in row.records if record.at_ms > now_ms}
-    for record in [*latest.values()][:WAITS_TOLD_MAX]:
+    for record in [*latest.values()][:WAITS_REPORTED_MAX]:
         name, at = _named(services, record.name), time_text(record.at_ms)
         if record.kind == SLEPT:
             yield f"it sleeps ({name}) until {at}", record.at_ms

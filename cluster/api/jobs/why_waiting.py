@@ -31,7 +31,7 @@ from cluster.machine.views import JobView
 from cluster.machine.workers import table
 from cluster.machine.workers.job_requirements import PARTS, Wants, amount_text, release_of
 from cluster.machine.workers.requirement_checks import NO_RELEASE
-from cluster.policy.dispatch import shut
+from cluster.policy.dispatch import blocking_gates
 from cluster.policy.load_shedding import HELD_FROM
 from cluster.projections.gate_facts_from_job_view import facts_of
 from quorate.wire.jobs import Obstacle, StartEstimate, Why
@@ -42,7 +42,7 @@ routes = Routes("jobs")
 
 LATE_S = 1
 UNFORESEEN = ("breaker_open", "overload")  # The end of these obstacles cannot be predicted.
-WORKERS_LOOKED_AT_MAX = 2_000
+WORKERS_SCANNED_MAX = 2_000
 ENGINES = {  # built-in tasks that a worker runs only when started with a flag
     name: f", which needs a worker started with --{flag}"
     for name, flag in (
@@ -144,7 +144,7 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
     if view.state != lifecycle.READY:  # The view of a ready job already has these facts.
         views.add_gate_facts(state, [view], also_waiting=True)
     held = wait_reasons.held_by(state, view, now_ms) if view.state == lifecycle.READY else []
-    for gate in shut(facts_of(view)):
+    for gate in blocking_gates(facts_of(view)):
         if gate in _OBSTACLE_OF_GATE:
             yield _OBSTACLE_OF_GATE[gate](services, view)
         for demand in held:
@@ -215,7 +215,7 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
     queue, name, asking = view.spec.queue, view.spec.name, WHO.get()
     draining = other_queue = other_task = None
     names = set[str]()
-    for worker in table.offering(services.raft.state, WORKERS_LOOKED_AT_MAX):
+    for worker in table.offering(services.raft.state, WORKERS_SCANNED_MAX):
         spec = worker.spec
         if asking.queues and not all(map(asking.sees, spec.queues)):
             continue  # The caller may not see this worker.
@@ -251,7 +251,7 @@ def _unmet(services: Services, view: JobView) -> Obstacle | None:
     """Describes the job's requirement that no worker meets. Returns None if there is none."""
     release, text = release_of(view.wants), view.unmet
     if release and not text:
-        workers = table.offering(services.raft.state, WORKERS_LOOKED_AT_MAX)
+        workers = table.offering(services.raft.state, WORKERS_SCANNED_MAX)
         if all(worker.spec.labels.get(RELEASE) != release for worker in workers):
             text = f"{NO_RELEASE}{release} yet"
     if not text.startswith(NO_RELEASE):

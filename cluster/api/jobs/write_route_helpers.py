@@ -23,7 +23,7 @@ from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
-from cluster.api.jobs.attach_keys_and_metadata import Said, key_and_note_commands
+from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
 from cluster.api.jobs.job_dependencies import submit_linked
 from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -91,7 +91,7 @@ PART_JOBS = 1_000
 # Jobs per second that a bulk request may change under full load: 2 % of what two slow cores can do.
 # In a block, a job with keys counts twice.
 ROWS_PER_S, IN_BULK_PER_S = 500, 1_000
-MANY_PATIENCE_S = 60.0  # the timeout of clients and forwarding nodes for a bulk request
+BULK_TIMEOUT_S = 60.0  # the timeout of clients and forwarding nodes for a bulk request
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
 
@@ -196,7 +196,7 @@ async def submit(
     services: Services,
     groups: list[JobGroup],
     key: RequestKey,
-    keys: Sequence[Said] = (),
+    keys: Sequence[KeysOrNotes] = (),
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
     """Runs admission control and creates the jobs of all groups. `keys` has each job's keys and
@@ -209,7 +209,7 @@ async def submit_admitted(
     services: Services,
     groups: list[JobGroup],
     key: RequestKey,
-    keys: Sequence[Said] = (),
+    keys: Sequence[KeysOrNotes] = (),
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
     """Creates already admitted jobs in one command. Small submissions may share a command."""
@@ -232,7 +232,7 @@ async def _create(
     services: Services,
     groups: list[JobGroup],
     key: RequestKey,
-    keys: Sequence[Said],
+    keys: Sequence[KeysOrNotes],
     steps: AdvanceFunctions | None,
 ) -> Submitted:
     attachments = (

@@ -18,7 +18,7 @@ from cluster.api.http.consistency import confirm
 from cluster.api.http.file_streaming import send
 from cluster.backup import BackupError
 from cluster.backup.raft_log_download import NodeLog
-from cluster.backup.take_backup import Taken, take
+from cluster.backup.take_backup import OpenBackup, take
 from cluster.backup.tar_format import size_of
 from cluster.consensus_settings import backup_name
 from quorate.wire.parsing.job_fields import Instant
@@ -70,7 +70,7 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
         raise ProblemError("backup_failed", str(error)) from None
     manifest = taken.manifest
     lacking = {HISTORY_HEADER: "incomplete"} if manifest.history_lacks else {}
-    async with _closed_aside(taken):
+    async with _close_in_thread(taken):
         response = web.StreamResponse(
             headers={
                 "Content-Type": MEDIA,
@@ -114,7 +114,7 @@ def _rest_s(services: Services, sent: int) -> float:
 
 
 @asynccontextmanager
-async def _closed_aside(file: Taken) -> AsyncIterator[None]:
+async def _close_in_thread(file: OpenBackup) -> AsyncIterator[None]:
     """Closes the file in a thread, because freeing gigabytes on disk takes a while."""
     try:
         yield

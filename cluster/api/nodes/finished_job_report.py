@@ -27,7 +27,7 @@ from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total,
 from cluster.machine.access import views
 from cluster.machine.jobs.created_by_tag import MARK_START
 from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, micros
-from cluster.vitals.throttle_background_threads import Pace
+from cluster.vitals.throttle_background_threads import ThreadThrottle
 from quorate.wire.finished_job_report import By, Order, ReportAnswer, ReportRow, Span
 
 routes = Routes("stats")
@@ -124,7 +124,7 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     now_ms = services.clock.now_ms()
     since_ms = now_ms - now_ms % span_ms - (steps - 1) * span_ms
     kind = "tag" if asked.by == "tag" else "task"
-    pace = Pace(services.vitals.loop.load)
+    pace = ThreadThrottle(services.vitals.loop.load)
     found = _seen(await services.history.totals(span_ms, since_ms, kind, pace), who)
     tenants = views.tenants(services.raft.state) if asked.by == "tenant" else set()
     # With a thousand tasks, this would block the event loop for too long.

@@ -12,10 +12,10 @@ from cluster.api.access.role_permissions import NODE, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.peer_history_client import HISTORY_PATH, PIECE_PATH
+from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH
 from cluster.history.transfer.fsynced_history_range import holding
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.send_and_receive_thread import BusyError, LackingError
+from cluster.history.transfer.send_and_receive_thread import BusyError, RangeMissingError
 from quorate.wire.base import Time
 
 routes = Routes("cluster")
@@ -104,7 +104,7 @@ async def _status(services: Services) -> HistoryAnswer:
 
 @routes.add(
     "GET",
-    PIECE_PATH,
+    TRANSFER_PATH,
     "Get a chunk of this node's job history (called by nodes that lack it)",
     need=NODE,
     media=(MEDIA,),
@@ -118,7 +118,7 @@ async def get_piece(call: Call[None, PieceQuery]) -> web.Response:
         sealed = await services.history.exchange.offer(
             services.fetcher.seal(), start, query.last_index, query.since_ms
         )
-    except LackingError as error:
+    except RangeMissingError as error:
         raise ProblemError("history_lacking", str(error)) from None
     except BusyError as error:
         raise ProblemError("overloaded", str(error)) from None

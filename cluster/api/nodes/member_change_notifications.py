@@ -13,7 +13,7 @@ from aiohttp import web
 
 from cluster.raft_state import RaftState
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 
 
 class MemberChanges:
@@ -58,7 +58,7 @@ class MemberChanges:
         self._notify()
 
     def _schedule_poll(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._poll)
+        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._poll)
 
     def _poll(self) -> None:
         self._timer = None

@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from cluster.actors.history.member_removal_check import Risk
+from cluster.actors.history.member_removal_check import HistoryAtRisk
 from cluster.actors.services_for_api import NotLeader, Services
 from cluster.api.access.role_permissions import READ_QUEUE, Need
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
@@ -207,7 +207,7 @@ async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
         await asyncio.sleep(HISTORY_POLL_S)
 
 
-def _at_risk(member_id: str, risk: Risk) -> ProblemError:
+def _at_risk(member_id: str, risk: HistoryAtRisk) -> ProblemError:
     if risk.answers:
         text = (
             f"only {member_id} has the jobs that finished in {risk}: try again when the other "

@@ -7,7 +7,7 @@ import ssl
 import aiohttp
 import msgspec
 
-from cluster.actors.time.clock_skew_monitor import AskError
+from cluster.actors.time.clock_skew_monitor import PeerClockError
 from cluster.actors.time.peer_clocks import ClockAnswer
 
 READING_PATH = "/v1/cluster/clock/reading"
@@ -25,7 +25,7 @@ class PeerClockClient:
         self._session: aiohttp.ClientSession | None = None
 
     async def ask(self, base_url: str) -> ClockAnswer:
-        """Reads one peer's clock. Raises AskError. The caller sets the timeout."""
+        """Reads one peer's clock. Raises PeerClockError. The caller sets the timeout."""
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(keepalive_timeout=KEPT_SECONDS, ssl=self._trusted),
@@ -34,17 +34,19 @@ class PeerClockClient:
         try:
             async with self._session.get(base_url + READING_PATH, allow_redirects=False) as answer:
                 if answer.status != 200 or (answer.content_length or 0) > ANSWER_BYTES_MAX:
-                    raise AskError(
+                    raise PeerClockError(
                         "the other node answered the request for its clock with status "
                         f"{answer.status}"
                     )
                 body = await answer.read()
         except (aiohttp.ClientError, OSError) as error:
-            raise AskError(str(error)) from error
+            raise PeerClockError(str(error)) from error
         try:
             return _decode(body)
         except msgspec.MsgspecError as error:
-            raise AskError(f"the other node's response is not a clock reading: {error}") from error
+            raise PeerClockError(
+                f"the other node's response is not a clock reading: {error}"
+            ) from error
 
     async def close(self) -> None:
         if self._session is not None:

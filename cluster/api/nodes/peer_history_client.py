@@ -9,7 +9,7 @@ from typing import Self
 import aiohttp
 import msgspec
 
-from cluster.actors.history.gap_fetcher import AskError, AskLaterError, MemberHistory
+from cluster.actors.history.gap_fetcher import MemberHistory, PeerBusyError, PeerRequestError
 from cluster.api.access.principals import Keyring
 from cluster.api.http.tls import peer_context
 from cluster.clock import Clock
@@ -18,9 +18,9 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 HISTORY_PATH = "/v1/cluster/history"
-PIECE_PATH = "/v1/cluster/history/piece"
+TRANSFER_PATH = "/v1/cluster/history/piece"
 ANSWER_BYTES_MAX = 1 << 20
-PIECE_BYTES_MAX = 256 << 20  # a single job may be large
+TRANSFER_BYTES_MAX = 256 << 20  # a single job may be large
 KEPT_SECONDS = 30.0
 
 
@@ -59,25 +59,30 @@ class PeerHistoryClient:
         return cls(keyring.node_token, peer_context(settings))
 
     async def held(self, base_url: str) -> MemberHistory:
-        """Returns which history a peer holds. Raises AskError. The caller sets the timeout."""
+        """Returns which history a peer holds. Raises PeerRequestError. The caller sets the
+        timeout."""
         body = await self._get(base_url + HISTORY_PATH, {}, ANSWER_BYTES_MAX)
         try:
             status = _decode(body)
         except msgspec.MsgspecError as error:
-            raise AskError(f"the other node's response is not a history status: {error}") from error
+            raise PeerRequestError(
+                f"the other node's response is not a history status: {error}"
+            ) from error
         gaps = [(lack.first_index, lack.last_index) for lack in status.lacks]
         return MemberHistory(status.cluster_id, status.complete_to, gaps)
 
-    async def piece(self, base_url: str, start: LogPlace, last_index: int, since_ms: int) -> bytes:
-        """Fetches one chunk. Raises AskError, or AskLaterError if the peer is busy. The caller sets
-        the timeout."""
+    async def fetch_message(
+        self, base_url: str, start: LogPlace, last_index: int, since_ms: int
+    ) -> bytes:
+        """Fetches one chunk. Raises PeerRequestError, or PeerBusyError if the peer is busy. The
+        caller sets the timeout."""
         query = {
             "index": start.entry,
             "after_id": start.after_id,
             "last_index": last_index,
             "since_ms": since_ms,
         }
-        return await self._get(base_url + PIECE_PATH, query, PIECE_BYTES_MAX)
+        return await self._get(base_url + TRANSFER_PATH, query, TRANSFER_BYTES_MAX)
 
     async def _get(self, url: str, query: dict[str, int], bytes_max: int) -> bytes:
         if self._session is None:
@@ -92,16 +97,16 @@ class PeerHistoryClient:
                 url, params=query, headers=headers, allow_redirects=False
             ) as answer:
                 if (answer.content_length or 0) > bytes_max:
-                    raise AskError(
+                    raise PeerRequestError(
                         "the other node's response with job history is too large "
                         f"({answer.content_length} bytes)"
                     )
                 body = await answer.read()
         except (aiohttp.ClientError, OSError) as error:
-            raise AskError(str(error) or type(error).__name__) from error
+            raise PeerRequestError(str(error) or type(error).__name__) from error
         if answer.status == 200:
             return body
-        kind = AskLaterError if "Retry-After" in answer.headers else AskError
+        kind = PeerBusyError if "Retry-After" in answer.headers else PeerRequestError
         raise kind(
             f"the other node answered the request for its history with status {answer.status}: "
             f"{_detail(body)}"

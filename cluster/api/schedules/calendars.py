@@ -17,7 +17,7 @@ from aiohttp import web
 from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE, READ
-from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes, respond
+from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_rules
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
@@ -202,7 +202,7 @@ async def get_calendar(call: Call[None, ReadQuery]) -> wire.CalendarView:
     need=OPERATE,
     places={"name": wire.CalendarName},
     answer=wire.CalendarView,
-    also=(Also(201, wire.CalendarView, "The calendar was created"),),
+    also=(ExtraResponse(201, wire.CalendarView, "The calendar was created"),),
 )
 async def put_calendar(call: Call[wire.CalendarContent, Query]) -> web.StreamResponse:
     services = call.services

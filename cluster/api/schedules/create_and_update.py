@@ -161,7 +161,7 @@ class Stored(NamedTuple):
     before: ScheduleView | None
 
 
-class Wanted(NamedTuple):
+class RequestedSchedule(NamedTuple):
     """A definition with its defaults filled in, and the record of the options that were left out.
     `is_partial`: the request changed only some fields of the stored definition."""
 
@@ -170,15 +170,15 @@ class Wanted(NamedTuple):
     is_partial: bool = False
 
 
-def whole(services: Services, request: wire.ScheduleRequest) -> Wanted:
+def whole(services: Services, request: wire.ScheduleRequest) -> RequestedSchedule:
     if request.name is not UNSET and len(templates(services.raft.state)):
         from cluster.api.schedules.scheduled_workflows import with_template_named
 
         request = request if starts_workflow(request) else with_template_named(services, request)
     if not starts_workflow(request):
-        return Wanted(*filled(services, request))
+        return RequestedSchedule(*filled(services, request))
     complete, omissions = filled(services, replace(request, name=UNSET))
-    return Wanted(replace(complete, name=request.name), omissions)
+    return RequestedSchedule(replace(complete, name=request.name), omissions)
 
 
 def starts_workflow(request: wire.ScheduleRequest) -> bool:
@@ -187,15 +187,18 @@ def starts_workflow(request: wire.ScheduleRequest) -> bool:
 
 def partly(
     services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
-) -> Wanted:
+) -> RequestedSchedule:
     """Prepares a partial update. `request` is the stored definition with the fields `names`
     changed."""
     omissions = after_change(services, view, request, names)
-    return Wanted(with_defaults(services, request, only=names), omissions, True)
+    return RequestedSchedule(with_defaults(services, request, only=names), omissions, True)
 
 
 async def command_for(
-    services: Services, wanted: Wanted, schedule_id: str, stored: ScheduleView | None = None
+    services: Services,
+    wanted: RequestedSchedule,
+    schedule_id: str,
+    stored: ScheduleView | None = None,
 ) -> PutSchedule:
     """Builds the command like `draft`, and adds the record of omitted options. Raises
     ProblemError."""
@@ -320,7 +323,7 @@ async def create(
 async def update(
     services: Services,
     schedule_id: str,
-    build: Callable[[ScheduleView | None], Wanted],
+    build: Callable[[ScheduleView | None], RequestedSchedule],
     condition: Condition,
 ) -> Stored:
     """Stores the definition that `build` derives from the current schedule. Raises ProblemError."""
@@ -523,7 +526,9 @@ def _with_omitted(request: Any, stored: Any) -> Any:
     return replace(request, **changes)
 
 
-def changed_request(services: Services, view: ScheduleView, fields: dict[str, Raw]) -> Wanted:
+def changed_request(
+    services: Services, view: ScheduleView, fields: dict[str, Raw]
+) -> RequestedSchedule:
     """Applies a PATCH to the stored definition. Null resets a field to its default, which is the
     task's declared option if there is one."""
     unknown = next((name for name in fields if name not in KNOWN), None)

@@ -19,7 +19,7 @@ from cluster.api.jobs.lock_and_key_parsing import needs_of
 from cluster.api.jobs.request_to_job_groups import callback_of, instant_ms, spec_of
 from cluster.api.schedules.create_and_update import changed_request, command_for, find
 from cluster.api.schedules.query_parameters import DiffQuery, NextQuery
-from cluster.api.schedules.render import definition_of, explanation, field_changes, moment
+from cluster.api.schedules.render import definition_of, explanation, field_changes, timestamp_text
 from cluster.api.schedules.request_to_plan import plan_of, timing_problem
 from cluster.machine.commands import PutSchedule
 from cluster.machine.views import ScheduleView
@@ -44,7 +44,9 @@ _decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
 async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
     """A pause is ignored, because it may end at any time."""
     view, query = find(call.services, call.path("schedule_id")), call.query
-    coming = Coming(call.services, view.plan, view.id, _left(view.max_executions, view.executions))
+    coming = UpcomingRuns(
+        call.services, view.plan, view.id, _left(view.max_executions, view.executions)
+    )
     after_ms = _after_ms(call.services, query.after)
     return await _next(coming, after_ms, query.count, query.omitted, exists=True)
 
@@ -62,7 +64,7 @@ async def preview_schedule(call: Call[wire.PreviewRequest, Query]) -> wire.Forec
     _check_job(request, services.settings)
     plan = await checked(services, plan_of(request, now_ms), request, schedule_id, now_ms)
     after_ms = _after_ms(services, request.after)
-    coming = Coming(services, plan, schedule_id, request.max_executions)
+    coming = UpcomingRuns(services, plan, schedule_id, request.max_executions)
     return await _next(coming, after_ms, request.count, request.omitted, exists=False)
 
 
@@ -86,7 +88,7 @@ async def checked(
     return plan
 
 
-class Coming(NamedTuple):
+class UpcomingRuns(NamedTuple):
     """Computes a schedule's upcoming runs. `left` is the number of runs remaining, or None for no
     limit."""
 
@@ -128,7 +130,7 @@ def _left(max_executions: int, executions: int) -> int | None:
 
 
 async def _next(
-    coming: Coming, after_ms: int, count: int, omitted: bool, *, exists: bool
+    coming: UpcomingRuns, after_ms: int, count: int, omitted: bool, *, exists: bool
 ) -> wire.Forecast:
     found, complete = await coming.after(after_ms, count, omitted)
     plan, schedule_id = coming.plan, coming.schedule_id
@@ -169,8 +171,8 @@ async def _diff(
     assert plan is not None
     after_ms = _after_ms(services, query.after)
     old_left, new_left = (_left(each.max_executions, view.executions) for each in (view, command))
-    old_runs = Coming(services, view.plan, view.id, old_left)
-    new_runs = Coming(services, plan, view.id, new_left)
+    old_runs = UpcomingRuns(services, view.plan, view.id, old_left)
+    new_runs = UpcomingRuns(services, plan, view.id, new_left)
     before, is_old_all = await old_runs.after(after_ms, query.count)
     after, is_new_all = await new_runs.after(after_ms, query.count)
     until_ms = _compared_until_ms((before, is_old_all), (after, is_new_all))
@@ -211,7 +213,7 @@ def occurrence_answer(found: Occurrence | Omitted, timezone: str) -> wire.Occurr
     if isinstance(found, Omitted):
         note = wire.Note(found.reason, found.text)
         return wire.Occurrence(
-            utc=moment(found.nominal_ms),
+            utc=timestamp_text(found.nominal_ms),
             local=local_text(found.nominal_ms, timezone),
             nominal_at=time_field(found.nominal_ms),
             runs=False,
@@ -220,7 +222,7 @@ def occurrence_answer(found: Occurrence | Omitted, timezone: str) -> wire.Occurr
             notes=[note],
         )
     return wire.Occurrence(
-        utc=moment(found.fire_ms),
+        utc=timestamp_text(found.fire_ms),
         local=local_text(found.fire_ms, timezone),
         nominal_at=time_field(found.nominal_ms),
         runs=True,

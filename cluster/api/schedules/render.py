@@ -99,14 +99,14 @@ def _trigger(trigger: Trigger) -> Any:
         return wire.TriggerAnswer(schedule=trigger.cron)
     if trigger.every_ms:
         return wire.TriggerAnswer(
-            every_seconds=trigger.every_ms / 1000, anchor=moment(trigger.anchor_ms)
+            every_seconds=trigger.every_ms / 1000, anchor=timestamp_text(trigger.anchor_ms)
         )
     return wire.TriggerAnswer(at=_times(trigger.at_ms))
 
 
 @lru_cache(maxsize=TIMES_CACHED)
 def _times(at_ms: tuple[int, ...]) -> Any:
-    return [moment(each) for each in at_ms]
+    return [timestamp_text(each) for each in at_ms]
 
 
 async def render_times(clock: Clock, *plans: Plan) -> None:
@@ -118,7 +118,7 @@ async def render_times(clock: Clock, *plans: Plan) -> None:
         await slices.step()
 
 
-def moment(epoch_ms: int) -> Any:
+def timestamp_text(epoch_ms: int) -> Any:
     """Formats a timestamp like `time_text`, but treats 0 as 1970 instead of as missing."""
     return time_text(epoch_ms) or "1970-01-01T00:00:00.000Z"
 
@@ -148,7 +148,7 @@ def _blackouts(plan: Plan) -> list[Any] | None:
 
 
 def _span(span: Span) -> Any:
-    return wire.WindowAnswer(from_=moment(span.from_ms), to=moment(span.until_ms))
+    return wire.WindowAnswer(from_=timestamp_text(span.from_ms), to=timestamp_text(span.until_ms))
 
 
 def waiting(view: ScheduleView) -> int:

@@ -81,12 +81,12 @@ def _trigger(request: TriggerRequest, place: str, anchor_ms: int) -> Trigger:
         return Trigger(cron=request.schedule)
     if request.every_seconds is not None:
         if request.anchor is not None:
-            anchor_ms = moment_ms(request.anchor, f"{place}/anchor")
+            anchor_ms = timestamp_ms(request.anchor, f"{place}/anchor")
         return Trigger(every_ms=ms(request.every_seconds), anchor_ms=anchor_ms)
     times = [round(time.timestamp() * 1000) for time in request.at or ()]
     if times and not 0 <= min(times) <= max(times) < INSTANT_MS_END:
         for n, time in enumerate(request.at or ()):
-            moment_ms(time, f"{place}/at/{n}")  # Raises an error that names the bad item.
+            timestamp_ms(time, f"{place}/at/{n}")  # Raises an error that names the bad item.
     return Trigger(at_ms=tuple(sorted(set(times))))
 
 
@@ -95,7 +95,7 @@ def _epoch_ms(moment: datetime) -> int:
     return round(moment.timestamp() * 1000)
 
 
-def moment_ms(moment: datetime, pointer: str) -> int:
+def timestamp_ms(moment: datetime, pointer: str) -> int:
     """Converts to epoch milliseconds. Raises ProblemError for a time before 1970."""
     epoch_ms = instant_ms(moment, pointer)
     if epoch_ms < 0:
@@ -104,8 +104,8 @@ def moment_ms(moment: datetime, pointer: str) -> int:
 
 
 def _bounds(request: wire.ScheduleRequest) -> tuple[int, int]:
-    start_ms = moment_ms(request.start_at, "/start_at") if request.start_at is not None else 0
-    end_ms = moment_ms(request.end_at, "/end_at") if request.end_at is not None else 0
+    start_ms = timestamp_ms(request.start_at, "/start_at") if request.start_at is not None else 0
+    end_ms = timestamp_ms(request.end_at, "/end_at") if request.end_at is not None else 0
     if request.end_at is not None and end_ms <= start_ms:
         raise refuse("/end_at", "end_at must come after start_at")
     return start_ms, end_ms
@@ -174,7 +174,7 @@ def _span(request: BlackoutRequest, place: str) -> Span:
 
 def _parsed_ms(text: str, pointer: str) -> int:
     try:
-        return moment_ms(parse_moment(text), pointer)
+        return timestamp_ms(parse_moment(text), pointer)
     except ValueError:
         raise refuse(
             pointer,

@@ -24,8 +24,8 @@ from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.date_conversion import number_of
-from cluster.api.schedules.render import moment
-from cluster.api.schedules.request_to_plan import moment_ms
+from cluster.api.schedules.render import timestamp_text
+from cluster.api.schedules.request_to_plan import timestamp_ms
 from cluster.api.schedules.run_occurrence_matching import HOUR_MS, is_regular, match
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
@@ -82,7 +82,7 @@ def bound_ms(timezone: str, text: str, pointer: str, days_later: int = 0) -> int
     ProblemError."""
     try:
         if not is_date(text):
-            return moment_ms(parse_moment(text), pointer)
+            return timestamp_ms(parse_moment(text), pointer)
         day = date.fromisoformat(text)
     except ValueError:
         raise refuse(
@@ -281,7 +281,7 @@ async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
         before_ms = int(query.cursor)
     elif period.first and period.first == period.last:
         waiting = await _not_started(services, view, period.first)
-        answer = replace(answer, not_started=[*map(moment, waiting)])
+        answer = replace(answer, not_started=[*map(timestamp_text, waiting)])
     items, scanned = list[wire.RunDate](), 0
     async with aclosing(_latest_runs(services, view, period, before_ms)) as runs:
         async for run in runs:

@@ -16,7 +16,15 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import own, shown
-from cluster.api.endpoint_framework import Also, Call, Empty, Header, Query, Routes, respond
+from cluster.api.endpoint_framework import (
+    Call,
+    Empty,
+    ExtraResponse,
+    Header,
+    Query,
+    Routes,
+    respond,
+)
 from cluster.api.errors import refusal
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import BodyDecoder
@@ -28,8 +36,8 @@ from cluster.api.schedules.callback_and_lock_conversion import opened
 from cluster.api.schedules.create_and_update import (
     ETAG,
     IF_MATCH,
+    RequestedSchedule,
     Stored,
-    Wanted,
     as_first_stored,
     changed_request,
     condition_of,
@@ -200,7 +208,7 @@ async def get_schedule(call: Call[None, Query]) -> web.Response:
     "Create a schedule or replace its definition",
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleChange,
-    also=(Also(201, wire.ScheduleChange, "The schedule was created"),),
+    also=(ExtraResponse(201, wire.ScheduleChange, "The schedule was created"),),
     headers=(IF_MATCH, IF_NONE_MATCH),
     tells=(ETAG,),
     places={"schedule_id": wire.ScheduleId},
@@ -239,7 +247,7 @@ async def change_schedule(call: Call[None, Query]) -> web.Response:
     kind = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, kind, call.services.clock)
 
-    def build(before: ScheduleView | None) -> Wanted:
+    def build(before: ScheduleView | None) -> RequestedSchedule:
         view = before or find(call.services, schedule_id)
         return changed_request(call.services, view, fields)
 

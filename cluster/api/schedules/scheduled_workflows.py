@@ -61,7 +61,7 @@ SHOWN_OPTIONS: dict[str, Any] = {
 LEFT_OUT = {name: getattr(CallbackRequest(), name) for name in STEP_OPTIONS}
 
 
-class Built(NamedTuple):
+class ScheduleCommandParts(NamedTuple):
     """The parts of the command that stores a schedule of workflows."""
 
     spec: JobSpec
@@ -92,7 +92,9 @@ def with_template_named(services: Services, request: ScheduleRequest) -> Schedul
     return replace(request, name=UNSET, payload=UNSET, template=name)
 
 
-async def build(services: Services, request: ScheduleRequest, stored: ScheduleView | None) -> Built:
+async def build(
+    services: Services, request: ScheduleRequest, stored: ScheduleView | None
+) -> ScheduleCommandParts:
     """Builds the workflow of a schedule. A changed schedule keeps its creator, and so do its steps.
     Raises ProblemError."""
     who = WHO.get()
@@ -105,7 +107,7 @@ async def build(services: Services, request: ScheduleRequest, stored: ScheduleVi
 
 async def _build(
     services: Services, request: ScheduleRequest, stored: ScheduleView | None
-) -> Built:
+) -> ScheduleCommandParts:
     is_inline = request.template is None
     payload = encode_json(request.workflow if is_inline else request.parameters or {})
     if is_inline and stored is not None:
@@ -135,7 +137,7 @@ async def _build(
     scheduled = ScheduledWorkflow(
         steps, timeout_ms, int.from_bytes(digest), request.template or "", version
     )
-    return Built(JobSpec(workflow.name, queue, tags=tags), payload, scheduled)
+    return ScheduleCommandParts(JobSpec(workflow.name, queue, tags=tags), payload, scheduled)
 
 
 async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[StepPlan, ...]:

@@ -13,7 +13,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import own, shown
-from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes, respond
+from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, room_for_jobs
@@ -21,7 +21,7 @@ from cluster.api.jobs.name_validation import check_label, refuse
 from cluster.api.jobs.request_to_job_groups import ms, payload_of, priority_of
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.create_and_update import IF_MATCH, find, unknown_schedule, version_asked
-from cluster.api.schedules.render import moment, waiting
+from cluster.api.schedules.render import timestamp_text, waiting
 from cluster.api.schedules.run_history import REASONS
 from cluster.api.schedules.runs_by_date import (
     bound_ms,
@@ -115,7 +115,11 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     once=lambda body: not body.dry_run,
     answer=wire.Backfill,
     status=201,
-    also=(Also(200, wire.Backfill, "Nothing was started: a dry run, or all runs have succeeded"),),
+    also=(
+        ExtraResponse(
+            200, wire.Backfill, "Nothing was started: a dry run, or all runs have succeeded"
+        ),
+    ),
     headers=(IF_MATCH,),
     problems=("version_mismatch",),
 )
@@ -131,7 +135,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
     nominals = await _not_succeeded(services, view, planned) if request.skip_succeeded else planned
     occurrences, dates, slices = list[Any](), list[str](), Slices(services.clock)
     for at_ms in nominals:
-        occurrences.append(moment(at_ms))
+        occurrences.append(timestamp_text(at_ms))
         dates.append(date_of(at_ms, view.plan.timezone))
         await slices.step()
     overlap = "allow_all" if max_parallel else request.overlap or "buffer_all"

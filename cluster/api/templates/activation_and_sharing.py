@@ -11,7 +11,7 @@ from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.templates.job_migration import Chosen, Following
+from cluster.api.templates.job_migration import Migration, MigrationTarget
 from cluster.api.templates.lookup import (
     ALL,
     find,
@@ -48,7 +48,7 @@ async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTem
         await _use(services, row, version, options)
     elif version.number != row.active or not follows:
         raise shared_template_error(services, row)
-    following = Following(services, Chosen(find(services, name), version, name))
+    following = Migration(services, MigrationTarget(find(services, name), version, name))
     if options.pending:
         await following.pending()
     if options.replay_failed:

@@ -22,7 +22,7 @@ from cluster.api.templates.validation_and_filling import decoded, filled_request
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes
 from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.jobs.replace_job_definition import Made
+from cluster.machine.jobs.replace_job_definition import CurrentDefinition
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workers.job_requirements import PARTS, release_of
 from cluster.settings import Settings
@@ -142,7 +142,7 @@ class Versions(NamedTuple):
     names: tuple[str, str]
 
 
-class Remaking:
+class VersionConverter:
     """Converts jobs and schedules between two versions. If no conversion is possible, `problem`
     says why."""
 
@@ -167,7 +167,9 @@ class Remaking:
         self._job = Conversion(versions, "job", before, after)
         self._schedule = Conversion(versions, kind, *trees) if kind == "schedule" else None
 
-    def job(self, made: Made, payload: bytes, now_ms: int, services: Services) -> Shape:
+    def job(
+        self, made: CurrentDefinition, payload: bytes, now_ms: int, services: Services
+    ) -> Shape:
         """Returns the job's definition under the new version. Raises Unfit and ProblemError."""
         return self._job.job(_request_fields(made, payload), now_ms, services)
 
@@ -183,7 +185,7 @@ def _whole(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _request_fields(made: Made, payload: bytes) -> dict[str, Any]:
+def _request_fields(made: CurrentDefinition, payload: bytes) -> dict[str, Any]:
     """Rebuilds a job's request, with the fields in which a template can have placeholders."""
     spec, value = made.spec, decode_value(split_origin(payload)[0] or b"null")
     retry = spec.retry

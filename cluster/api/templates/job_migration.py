@@ -27,12 +27,16 @@ from cluster.api.schedules.callback_and_lock_conversion import opened
 from cluster.api.schedules.create_and_update import Condition, partly, update
 from cluster.api.schedules.inherited_task_options import changed_options
 from cluster.api.schedules.render import definition_of
-from cluster.api.templates.convert_job_between_versions import Remaking, Versions, decode_value
+from cluster.api.templates.convert_job_between_versions import (
+    VersionConverter,
+    Versions,
+    decode_value,
+)
 from cluster.api.templates.validation_and_filling import content_in, tag_of
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.jobs.change_commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.replace_job_definition import Made, made, spec_of
+from cluster.machine.jobs.replace_job_definition import CurrentDefinition, made, spec_of
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.machine.views import JobFilter, ScheduleView
@@ -46,8 +50,8 @@ JOBS_MAX = 50_000  # The most jobs that one request changes.
 # Jobs are held for at most HOLD_MS plus their number divided by JOBS_PER_MS, which allows for a
 # busy leader.
 HOLD_MS, JOBS_PER_MS = 5_000, 2
-LOOKED_AT_MAX = 1_000_000
-LEFT_TOLD_MAX = 100
+SCANNED_MAX = 1_000_000
+SKIPPED_REPORTED_MAX = 100
 SCHEDULES_AT_ONCE = 500
 YIELD_EVERY = 8  # The jobs processed between chances to yield to the event loop.
 # These rejections mean that the job changed concurrently. They are not reported.
@@ -56,7 +60,7 @@ OVERTAKEN = frozenset(
 )
 
 
-class Followed:
+class MigrationResult:
     """The counts of what a migration changed, and the items that it had to skip."""
 
     def __init__(self) -> None:
@@ -66,11 +70,11 @@ class Followed:
 
     def leave(self, kind: str, name: str, reason: str) -> None:
         self.left_count += 1
-        if len(self.left) < LEFT_TOLD_MAX:
+        if len(self.left) < SKIPPED_REPORTED_MAX:
             self.left.append(LeftAlone(kind, name, reason))
 
 
-class Chosen(NamedTuple):
+class MigrationTarget(NamedTuple):
     """The target version of a migration. `label` is the template's name as the caller knows it."""
 
     row: Template
@@ -91,10 +95,10 @@ def failed_since_ms(row: Template, number: int) -> int:
     return since_ms
 
 
-class Following:
+class Migration:
     """Migrates jobs and schedules to the chosen version, for one request."""
 
-    def __init__(self, services: Services, chosen: Chosen) -> None:
+    def __init__(self, services: Services, chosen: MigrationTarget) -> None:
         self._services, self._chosen = services, chosen
         self._slices = Slices(services.clock)
         last, number = chosen.row.versions[-1].number, chosen.version.number
@@ -102,12 +106,12 @@ class Following:
         others = (n for n in range(1, last + 1) if n != number)
         self._tags = {tag_of(chosen.label, n): n for n in others}
         self._content = content_in(services, chosen.row, chosen.version)
-        self._converters: dict[int, Remaking | str] = {}
+        self._converters: dict[int, VersionConverter | str] = {}
         # Cache by spec, because thousands of jobs share a few specs.
         self._numbers: dict[JobSpec, int] = {}
         self._specs: dict[tuple[JobSpec, JobSpec], JobSpec] = {}
         self._held, self._held_ms = set[int](), 0
-        self.done = Followed()
+        self.done = MigrationResult()
 
     async def pending(self) -> None:
         """Migrates the pending jobs and the schedules."""
@@ -115,7 +119,7 @@ class Following:
             return
         wanted = only_own(JobFilter("pending", tags=frozenset(self._tags)))
         kinds = await kinds_of(self._services, wanted)
-        ids = await live_ids(self._services, wanted, kinds, 0, LOOKED_AT_MAX)
+        ids = await live_ids(self._services, wanted, kinds, 0, SCANNED_MAX)
         ids = ids[::-1]
         if len(ids) > PART_JOBS:
             await self._hold(ids[:JOBS_MAX])
@@ -150,7 +154,7 @@ class Following:
             return
         wanted = only_own(JobFilter("running", tags=frozenset(self._tags)))
         kinds, state = await kinds_of(self._services, wanted), self._services.raft.state
-        ids = await live_ids(self._services, wanted, kinds, 0, LOOKED_AT_MAX)
+        ids = await live_ids(self._services, wanted, kinds, 0, SCANNED_MAX)
         specs = [spec_of(state, job_id) for job_id in ids]
         self.done.running = sum(spec is not None and self._is_ours(spec) for spec in specs)
 
@@ -214,7 +218,9 @@ class Following:
                 self.done.leave("job", str(job_id), _reason_of(error))
         return RemakeJobs(jobs, [*specs])
 
-    def _remade(self, job_id: int, job: Made, specs: dict[JobSpec, int], now_ms: int) -> Remade:
+    def _remade(
+        self, job_id: int, job: CurrentDefinition, specs: dict[JobSpec, int], now_ms: int
+    ) -> Remade:
         before = plain(self._services, job.payload)
         shape = self._remaking(job.spec).job(job, before, now_ms, self._services)
         spec = self._specs.get((shape.spec, job.spec))
@@ -230,7 +236,7 @@ class Following:
             job_id in self._held, shape.notes,
         )  # fmt: skip
 
-    def _remaking(self, spec: JobSpec) -> Remaking:
+    def _remaking(self, spec: JobSpec) -> VersionConverter:
         """Returns the converter for the version that created this spec. Raises ProblemError if that
         version cannot be migrated."""
         number = self._numbers.get(spec)
@@ -244,7 +250,7 @@ class Following:
             converter = f"{old} is no longer kept, so its parameters are not known"
             if version is not None:
                 content = content_in(self._services, self._chosen.row, version)
-                remaking = Remaking(Versions(content, self._content, (old, self._tag)))
+                remaking = VersionConverter(Versions(content, self._content, (old, self._tag)))
                 converter = remaking.problem or remaking
             self._converters[number] = converter
         if isinstance(converter, str):
@@ -308,7 +314,7 @@ def _is_same(payload: bytes, before: bytes) -> bool:
     return payload == before or decode_value(payload) == decode_value(before or b"null")
 
 
-def _renamed(job: Made, spec: JobSpec) -> str:
+def _renamed(job: CurrentDefinition, spec: JobSpec) -> str:
     """Returns the job's new stored unique key, or "" if it is unchanged. The stored key includes
     the task and, for queue-scoped API keys, the queue."""
     if not job.unique_key:

@@ -18,7 +18,7 @@ from cluster.api.access.role_permissions import (
     SUBMIT_JOBS,
 )
 from cluster.api.access.tenant_name_prefixes import own, shown
-from cluster.api.endpoint_framework import Also, Call, Query, ReadQuery, Routes
+from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import escape
 from cluster.api.job_rendering import time_field
@@ -330,9 +330,9 @@ async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAn
     answer=JobView,
     status=201,
     also=(
-        Also(201, ScheduleView, "The schedule, for a schedule template"),
-        Also(201, WorkflowView, "The workflow, for a workflow template"),
-        Also(200, JobView, "The existing job that already has this `key`"),
+        ExtraResponse(201, ScheduleView, "The schedule, for a schedule template"),
+        ExtraResponse(201, WorkflowView, "The workflow, for a workflow template"),
+        ExtraResponse(200, JobView, "The existing job that already has this `key`"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "conflict", "idempotency_mismatch"),

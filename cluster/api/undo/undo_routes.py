@@ -20,8 +20,8 @@ from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.write_route_helpers import (
+    BULK_TIMEOUT_S,
     IN_BULK_PER_S,
-    MANY_PATIENCE_S,
     ROWS_PER_S,
     propose,
     throttle_bulk,
@@ -30,7 +30,7 @@ from cluster.api.undo.begin_undoable_operation import NEEDS, is_own
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import bulk_fast_paths
-from cluster.machine.undo.before_image import Former, ids_in
+from cluster.machine.undo.before_image import BeforeImage, ids_in
 from cluster.machine.undo.deleted_schedules import schedule_of
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
 from cluster.machine.undo.unrestorable_reasons import can_foresee, foreseen
@@ -113,7 +113,7 @@ async def list_undo(call: Call[None, ReadQuery]) -> Items[UndoableView]:
     "Undo a bulk operation",
     need=SUBMIT_QUEUE,
     problems=("unknown_undo",),
-    patience_s=MANY_PATIENCE_S,
+    patience_s=BULK_TIMEOUT_S,
 )
 async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
     """Restores everything that has not changed since the operation. Follow-up jobs that the
@@ -225,7 +225,7 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
     return turn_s
 
 
-async def _completed(call: Call[TakeBackRequest, Query], former: Former) -> list[int]:
+async def _completed(call: Call[TakeBackRequest, Query], former: BeforeImage) -> list[int]:
     """Returns the dependencies of these jobs that have completed since. Only the history has them,
     and a node that joined recently must ask its peers."""
     services = call.services

@@ -51,7 +51,7 @@ def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -
     """Proposes the measurements without waiting for the commit."""
     if services.raft.feature_level < COMMAND_LEVELS[MeasureJobs] or not items:
         return
-    services.registry.completions.begin_anew()
+    services.registry.completions.start_new_command()
     try:
         services.proposer.propose_late(_Measures(services.raft, worker_id, items))
     except (NotLeader, Overloaded):

@@ -7,7 +7,12 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.workers.deadlock_detector import DeadlockSearch, PermitRequest, StepJobs, Thing
+from cluster.actors.workers.deadlock_detector import (
+    DeadlockSearch,
+    PermitRequest,
+    StepJobs,
+    WaitTarget,
+)
 from cluster.actors.workers.live_progress_and_logs import Awaited
 from cluster.api.access.role_permissions import REPORT
 from cluster.api.access.tenant_name_prefixes import own, shown
@@ -18,12 +23,12 @@ from cluster.api.workers.polling import report_of, require_accepted
 from cluster.api.workflows.workflow_routes import find_workflow
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.state import State
-from cluster.policy.dispatch import Taken
+from cluster.policy.dispatch import ExhaustedResource
 from quorate.wire.workers import WaitsRequest
 
 routes = Routes("workers")
 
-CURE = (
+FIX_ADVICE = (
     "A job keeps its limits, resources and process slot until it ends, even while it "
     "waits. Give the awaited job separate ones, such as its own queue, or use steps of a "
     "workflow"
@@ -74,7 +79,7 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
     crowd = len(live.awaited)
     live.set_awaited(waiter, awaited, is_over=True)
     slots = [place for place, thing in enumerate(circle) if type(thing) is tuple]
-    if any(not isinstance(circle[place + 1], Taken) for place in slots):
+    if any(not isinstance(circle[place + 1], ExhaustedResource) for place in slots):
         raise ProblemError(
             "too_many_waiting",
             f"job {awaited} cannot get a slot: {crowd} jobs hold all slots while they "
@@ -82,17 +87,17 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
             "without a slot, or add workers",
         )
     text = "; ".join(_steps(state, [thing for thing in circle if type(thing) is not tuple]))
-    if any(isinstance(thing, Taken) for thing in circle):
-        text += f". {CURE}"
+    if any(isinstance(thing, ExhaustedResource) for thing in circle):
+        text += f". {FIX_ADVICE}"
     raise ProblemError("lock_circle", f"job {waiter} would wait for ever: {text}")
 
 
-def _steps(state: State, circle: Sequence[Thing]) -> Iterator[str]:
+def _steps(state: State, circle: Sequence[WaitTarget]) -> Iterator[str]:
     for one, other in pairwise(circle):
         if isinstance(one, (str, PermitRequest)):
             yield f"job {other} has lock {shown(one if isinstance(one, str) else one.lock)}"
             continue
-        if isinstance(one, Taken):
+        if isinstance(one, ExhaustedResource):
             yield f"job {other} has {'one' if len(one.jobs) > 1 else 'it'}"
             continue
         if isinstance(other, StepJobs):
@@ -104,7 +109,7 @@ def _steps(state: State, circle: Sequence[Thing]) -> Iterator[str]:
         is_begun = row is not None and (
             row.state == lifecycle.RUNNING or state.tables.functions.is_away(row.id, row.attempt)
         )
-        if isinstance(other, Taken):
+        if isinstance(other, ExhaustedResource):
             yield f"job {one} needs {_place(other)}"
         elif isinstance(other, PermitRequest):
             yield f"job {one} needs {other.number} places of lock {shown(other.lock)}"
@@ -116,5 +121,5 @@ def _steps(state: State, circle: Sequence[Thing]) -> Iterator[str]:
             yield f"job {one} starts after job {other}"
 
 
-def _place(taken: Taken) -> str:
+def _place(taken: ExhaustedResource) -> str:
     return PLACES.get(taken.kind, f"a place for {taken.kind} {{}}").format(shown(taken.name))

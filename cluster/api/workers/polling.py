@@ -362,7 +362,7 @@ async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
     if len(step) > STEP_BYTES_MAX:
         told = f"the name of a step may have {STEP_BYTES_MAX} bytes at most"
         raise ProblemError("validation", told, pointer="/step")
-    texts = [json.format(piece, indent=-1) for piece in request_body.pieces]
+    texts = [json.format(chunk, indent=-1) for chunk in request_body.pieces]
     item = PiecesItem(
         job_id,
         attempt,

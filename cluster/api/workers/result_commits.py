@@ -26,7 +26,7 @@ FRAME_RESULTS_MAX = 16_384  # the most that our workers send; larger frames are 
 ENDS_MAX = 1_000  # failures or released jobs per command, because each is handled individually
 OVERLOAD_TRIES_MAX = 50
 OVERLOAD_PAUSE_SECONDS = 0.1
-LOOKED_AT_ONCE_BYTES = 256 << 10  # output bytes checked between yields: about 6 ms at worst
+SCANNED_AT_ONCE_BYTES = 256 << 10  # output bytes checked between yields: about 6 ms at worst
 
 
 class ReportIntake:
@@ -172,7 +172,7 @@ class ReportIntake:
         sizes = [len(output) for output in done.outputs if output]
         if max(sizes, default=0) <= min(SHALLOW_BYTES, self._output_max_bytes):
             return False
-        return sum(sizes) > LOOKED_AT_ONCE_BYTES or any(
+        return sum(sizes) > SCANNED_AT_ONCE_BYTES or any(
             fault_of(output, self._output_max_bytes) for output in done.outputs
         )
 
@@ -226,7 +226,7 @@ class ReportIntake:
         checked_bytes = 0
         for index, output in enumerate(done.outputs or ()):
             checked_bytes += len(output or b"")
-            if checked_bytes > LOOKED_AT_ONCE_BYTES:
+            if checked_bytes > SCANNED_AT_ONCE_BYTES:
                 await asyncio.sleep(0)
                 checked_bytes = len(output or b"")
             fault = self._outputs.fault_of(done.job_ids[index], output)

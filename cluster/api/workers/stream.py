@@ -87,7 +87,7 @@ async def worker_stream(call: Call[None, Query]) -> web.StreamResponse:
     return socket
 
 
-async def _pieces(items: list[T]) -> AsyncIterator[list[T]]:
+async def _chunks(items: list[T]) -> AsyncIterator[list[T]]:
     """Yields the items in chunks and lets other tasks run in between."""
     yield items[:REPORTS_AT_ONCE]
     for start in range(REPORTS_AT_ONCE, len(items), REPORTS_AT_ONCE):
@@ -363,7 +363,7 @@ class Connection:
             case from_worker.Checkpoint():
                 await self._save_checkpoints(frame)
             case from_worker.Pieces():
-                self._take_pieces(frame)
+                self._take_chunks(frame)
             case from_worker.Steps() | from_worker.Begin():
                 from cluster.api.workers import durable_step_frames
 
@@ -396,11 +396,11 @@ class Connection:
             self._registry.report_usage(self.worker_id, (frame.cpu_cores, frame.memory_bytes))
             return
         if isinstance(frame, from_worker.Log):
-            async for lines in _pieces(frame.items):
+            async for lines in _chunks(frame.items):
                 texts = [(i.job_id, i.attempt, i.text, i.is_all) for i in lines]
                 self._registry.log(self.worker_id, texts)
             return
-        async for reports in _pieces(frame.items):
+        async for reports in _chunks(frame.items):
             items = [(i.job_id, i.attempt, i.fraction, i.message) for i in reports]
             self._registry.progress(self.worker_id, items)
 
@@ -410,7 +410,7 @@ class Connection:
             items = [(i.job_id, i.attempt, i.state) for i in frame.items]
             await self._registry.checkpoint(self.worker_id, items)
 
-    def _take_pieces(self, frame: from_worker.Pieces) -> None:
+    def _take_chunks(self, frame: from_worker.Pieces) -> None:
         """Stores stream chunks, but only from the worker's current session. A worker resends all
         chunks after it registers, and chunks from an older session would lack their
         predecessors."""

@@ -23,10 +23,10 @@ from quorate.wire.workflows import AfterRequest, StepRequest, UndoRequest, Workf
 
 _NAMED = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*\})')
 Job = TypeVar("Job", StepRequest, UndoRequest)
-Fill = Callable[[Any], Any]  # Adds the task's declared options to a step or an undo.
+Substitute = Callable[[Any], Any]  # Adds the task's declared options to a step or an undo.
 
 
-class Laid(NamedTuple):
+class FlattenedStep(NamedTuple):
     """A step of the flattened graph, with its id in its own workflow and its JSON pointer in the
     request. `is_whole` marks the step that stands for a sub-workflow."""
 
@@ -36,10 +36,10 @@ class Laid(NamedTuple):
     is_whole: bool = False
 
 
-def lay_out(request: WorkflowRequest, fill: Fill | None = None) -> Steps[list[Laid]]:
+def lay_out(request: WorkflowRequest, fill: Substitute | None = None) -> Steps[list[FlattenedStep]]:
     """Returns all steps flattened, with their inherited options. This generator yields wherever
     other work may run, because hundreds of nested workflows take a second. Raises ProblemError."""
-    laid: list[Laid] = []
+    laid: list[FlattenedStep] = []
     for each in _steps(request.steps, "/steps", "", {}, request, fill):
         laid.append(each)
         if len(laid) > STEPS_MAX:
@@ -56,8 +56,8 @@ def _steps(
     prefix: str,
     outer: Mapping[str, str],
     owner: WorkflowRequest | StepRequest,
-    fill: Fill | None,
-) -> Iterator[Laid]:
+    fill: Substitute | None,
+) -> Iterator[FlattenedStep]:
     own = {step.id: prefix + step.id for step in steps}
     known = {**outer, **own}
     for place, given in enumerate(steps):
@@ -79,14 +79,14 @@ def _steps(
             undo=None if given.undo is None else _with_inherited(given.undo, owner, fill),
         )
         if step.workflow is None:
-            yield Laid(step, given.id, at)
+            yield FlattenedStep(step, given.id, at)
             continue
         if prefix.count(".") >= NESTED_MAX:
             raise refuse(at, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed")
         yield from _inside(step, given.id, at, known, fill)
 
 
-def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Fill | None) -> Job:
+def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Substitute | None) -> Job:
     """Adds the workflow's priority and keys to a step or an undo. The job's own values win over the
     workflow's, and the workflow's win over the task's declared values."""
     own_keys = job.keys or {}
@@ -98,8 +98,8 @@ def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Fill |
 
 
 def _inside(
-    whole: StepRequest, own_id: str, pointer: str, known: Mapping[str, str], fill: Fill | None
-) -> Iterator[Laid]:
+    whole: StepRequest, own_id: str, pointer: str, known: Mapping[str, str], fill: Substitute | None
+) -> Iterator[FlattenedStep]:
     assert whole.workflow is not None
     inner, prefix = whole.workflow, f"{whole.id}."
     for each in _steps(inner, f"{pointer}/workflow", prefix, known, whole, fill):
@@ -127,7 +127,7 @@ def _inside(
         after=tuple(AfterRequest(prefix + step_id, "ended") for step_id in ids),
         payload=Raw(payload),
     )
-    yield Laid(step, own_id, pointer, is_whole=True)
+    yield FlattenedStep(step, own_id, pointer, is_whole=True)
 
 
 def _source(step: StepRequest) -> str:

@@ -23,7 +23,7 @@ from cluster.api.jobs.request_to_job_groups import (
     ms,
     spec_of,
 )
-from cluster.api.workflows.nested import Fill, Laid, lay_out
+from cluster.api.workflows.nested import FlattenedStep, Substitute, lay_out
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_of
@@ -52,7 +52,7 @@ _text_of = msgspec.json.Decoder(str | list[msgspec.Raw]).decode
 
 
 def plans_of(
-    request: WorkflowRequest, settings: Settings, fill: Fill | None = None
+    request: WorkflowRequest, settings: Settings, fill: Substitute | None = None
 ) -> Steps[tuple[StepPlan, ...]]:
     """Returns the step plans in dependency order. `fill` adds the options that tasks declare. This
     generator yields wherever other work may run. Raises ProblemError."""
@@ -80,7 +80,7 @@ def _traced(plan: StepPlan, traceparent: str) -> StepPlan:
     return replace(plan, texts=(*plan.texts[:-1], with_origin(plan.texts[-1], traceparent)))
 
 
-def _plans(laid: Sequence[Laid], settings: Settings) -> Steps[tuple[StepPlan, ...]]:
+def _plans(laid: Sequence[FlattenedStep], settings: Settings) -> Steps[tuple[StepPlan, ...]]:
     requests, names = [each.step for each in laid], {each.step.id: each.id for each in laid}
     if sum(len(request.after) for request in requests) > EDGES_MAX:
         raise refuse(

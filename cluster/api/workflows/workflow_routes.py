@@ -23,7 +23,7 @@ from cluster.api.access.queue_scope import key_as_given, stored_workflow_key
 from cluster.api.access.response_decryption import plain
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import own, shown
-from cluster.api.endpoint_framework import Also, Call, Empty, Query, Routes, respond
+from cluster.api.endpoint_framework import Call, Empty, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
@@ -88,7 +88,9 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     need=SUBMIT_JOBS,
     answer=wire.WorkflowView,
     status=201,
-    also=(Also(200, wire.WorkflowView, "The existing workflow that already has this `key`"),),
+    also=(
+        ExtraResponse(200, wire.WorkflowView, "The existing workflow that already has this `key`"),
+    ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "idempotency_mismatch", "feature_level"),
 )

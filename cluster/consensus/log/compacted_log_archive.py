@@ -27,7 +27,7 @@ FOLDER = "past"
 SEGMENT = re.compile(r"(\d{16})-(\d{20})\.seg")  # Sequence number and base index.
 BROKEN = re.compile(r"from-(\d{20})")  # A marker file: entries before this index are missing.
 FIRST_INDEX = 1  # The base index of a log that was never compacted; the state there is empty.
-LOOK_EVERY_S = 10.0
+CHECK_INTERVAL_S = 10.0
 
 
 class ArchivedSegment(NamedTuple):
@@ -38,7 +38,7 @@ class ArchivedSegment(NamedTuple):
     path: Path
 
 
-class Kept(NamedTuple):
+class ArchiveContents(NamedTuple):
     """The usable contents of the archive, oldest first. No entries are missing between the segments
     or after any of the snapshots. Both lists may be empty."""
 
@@ -54,7 +54,7 @@ class Kept(NamedTuple):
         return [*first, *self.snapshots]
 
 
-def kept_in(folder: Path) -> Kept:
+def kept_in(folder: Path) -> ArchiveContents:
     """List the contiguous segments and usable snapshots in an archive folder. Raises OSError."""
     paths = sorted(folder.iterdir()) if folder.is_dir() else []
     segments = [
@@ -76,7 +76,7 @@ def kept_in(folder: Path) -> Kept:
         for path in paths
         if (match := SNAPSHOT.fullmatch(path.name)) and int(match[1]) >= whole_from
     ]
-    return Kept(segments, snapshots)
+    return ArchiveContents(segments, snapshots)
 
 
 class LogArchive:
@@ -129,8 +129,9 @@ class LogArchive:
         return is_freed
 
     def look(self) -> None:
-        """Call `tidy` at most every LOOK_EVERY_S, because other programs can fill the disk too."""
-        if time.monotonic() - self._looked_at > LOOK_EVERY_S:
+        """Call `tidy` at most every CHECK_INTERVAL_S, because other programs can fill the disk
+        too."""
+        if time.monotonic() - self._looked_at > CHECK_INTERVAL_S:
             self.tidy()
 
     def tidy(self) -> None:
@@ -171,7 +172,7 @@ class LogArchive:
                 remove(first.path)
 
 
-def _superfluous(kept: Kept, sizes: dict[Path, int]) -> list[SnapshotFile]:
+def _superfluous(kept: ArchiveContents, sizes: dict[Path, int]) -> list[SnapshotFile]:
     """Return the snapshots that are larger than the log since the previous one. Removing them
     limits snapshots to half of the space. The newest is kept, as its log is still in the
     journal."""

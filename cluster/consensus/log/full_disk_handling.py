@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.network.message_format import NoSpace
 from cluster.consensus.public_types import DISK_FULL
 from cluster.consensus.pysyncobj_patches import now
@@ -23,7 +23,7 @@ GIVE_WAY_AFTER_S = 0.2
 GIVE_WAY_AGAIN_S = 5.0
 
 
-class Space(Side):
+class Space(RaftComponent):
     """Tracks which members have a full disk, and what this node may do as a result."""
 
     def __init__(self, shared: Shared) -> None:
@@ -62,7 +62,7 @@ class Space(Side):
         """Tell the leader that this node cannot store what it sent."""
         self._send_queue.send(peer, NoSpace(self._engine.term))
 
-    def on_told(self, peer: str, message: NoSpace) -> None:
+    def on_follower_full(self, peer: str, message: NoSpace) -> None:
         """Record a follower's full disk. The message also shows that the follower is alive."""
         if self._engine.is_leader and message.term == self._engine.term:
             self._reported_full_at[peer] = now()

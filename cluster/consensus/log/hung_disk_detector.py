@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import logging
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.replicator import Replicator
 
 logger = logging.getLogger("quorate.consensus.core")
 
 
-class DiskWatch(Side):
+class DiskWatch(RaftComponent):
     """Measures how long the journal's current write has been pending."""
 
     def __init__(self, shared: Shared, replicator: Replicator) -> None:

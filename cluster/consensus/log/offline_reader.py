@@ -17,7 +17,7 @@ from cluster.consensus.snapshots.store import SnapshotStore
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from . import records
-from .compacted_log_archive import FIRST_INDEX, FOLDER, ArchivedSegment, Kept, kept_in
+from .compacted_log_archive import FIRST_INDEX, FOLDER, ArchiveContents, ArchivedSegment, kept_in
 from .data_folder_lock_and_checks import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
 from .file_system_interface import FILES
 from .recovery import NAME, Entry, Recovered, read_journal, read_segment
@@ -76,7 +76,7 @@ def read_folder(root: Path) -> FolderLog:
     )  # fmt: skip
 
 
-def _leading_to(journal: Recovered, past: Kept) -> Kept:
+def _leading_to(journal: Recovered, past: ArchiveContents) -> ArchiveContents:
     """Return the archive if the journal continues it without a gap, or else an empty archive."""
     first = journal.segments[0] if journal.segments else None
     while first is not None and past.segments and past.segments[-1].sequence >= first.sequence:
@@ -87,7 +87,7 @@ def _leading_to(journal: Recovered, past: Kept) -> Kept:
         and past.segments[-1].sequence + 1 == first.sequence
         and journal.base_index <= first.base_index  # else a snapshot has replaced the log
     )
-    return past if is_next else Kept([], [])
+    return past if is_next else ArchiveContents([], [])
 
 
 def _entries_of(segments: list[ArchivedSegment], cluster: bytes, after: int) -> Iterator[Entry]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.public_types import (
     FatalError,
     MembershipError,
@@ -41,7 +41,7 @@ HEARD_WITHIN_S = 1.0
 CAUGHT_UP_S = 1.0  # A distant member is always a round trip behind, which may be many entries.
 
 
-class Membership(Side):
+class Membership(RaftComponent):
     """Makes membership changes on the leader. `may_change()` says whether this node is a ready
     leader that accepts proposals."""
 
@@ -99,9 +99,9 @@ class Membership(Side):
         roster = self._roster
         if not roster.is_unsettled or not self._may_change() or self._is_changing():
             return
-        folders, life = self._unbound(), self._life()
-        if folders or life != roster.current.life:
-            self._enter(binding(roster.current, folders, life), _ignore)
+        folders, incarnation = self._unbound(), self._choose_incarnation()
+        if folders or incarnation != roster.current.life:
+            self._enter(binding(roster.current, folders, incarnation), _ignore)
             return
         for member in roster.current.members:
             if member.standing == "joining" and self.has_caught_up(member.id):
@@ -114,18 +114,20 @@ class Membership(Side):
         """True until the incarnation id is committed. No proposal may enter the log before that."""
         return not self._roster.life and bool(self._network.folder(self._config.node_id))
 
-    def _life(self) -> str:
+    def _choose_incarnation(self) -> str:
         """Choose the incarnation id. The first leader of a new cluster generates it and never
         adopts a peer's. A leader whose state comes from an earlier release takes the id that a peer
         reports, or else derives it from the folder ids."""
         known = self._roster.current.life
         if known or not self.is_naming:
             return known
-        if self._roster.life_of_log != UNNAMED:
+        if self._roster.log_incarnation != UNNAMED:
             return new_incarnation_id()
-        reported = (self._network.life_of(peer) for peer in self._roster.others)
-        found = next((life for life in reported if life and is_named(life)), None)
-        return found or self._roster.current.life_of_folders or new_incarnation_id()
+        reported = (self._network.incarnation_of(peer) for peer in self._roster.others)
+        found = next(
+            (incarnation for incarnation in reported if incarnation and is_named(incarnation)), None
+        )
+        return found or self._roster.current.incarnation_from_folders or new_incarnation_id()
 
     def _unbound(self) -> dict[str, str]:
         """Return the folder ids of unbound members that have acknowledged entries. A silent

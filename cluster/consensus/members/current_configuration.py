@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from cluster.consensus.safety_guards import majority
 
-from .incarnation import OTHER_LIFE, UNNAMED, are_different_incarnations
+from .incarnation import OTHER_INCARNATION, UNNAMED, are_different_incarnations
 from .member_list import MemberList
 from .refused_connection_messages import IN_DOUBT
 
@@ -32,7 +32,7 @@ class Roster:
         self.life = self.life or self._log[0][1].life
         # The incarnation id is in the log but may still be reverted.
         self.is_incarnation_uncommitted = bool(self.current.life) and not self.life
-        self.life_of_log = self.current.life_of_log
+        self.log_incarnation = self.current.log_incarnation
         voters = self.current.voters
         self.voters = tuple(peer for peer in voters if peer != self._node_id)
         self.others = tuple(peer for peer in self.current.ids if peer != self._node_id)
@@ -63,7 +63,9 @@ class Roster:
         """The incarnation id that this node reports to its peers."""
         return self.life or (UNNAMED if self._is_unnamed else "")
 
-    def refusal(self, applied: int, node_id: str, folder: str, life: str | None = None) -> str:
+    def refusal(
+        self, applied: int, node_id: str, folder: str, incarnation: str | None = None
+    ) -> str:
         """Return the reason to reject a peer with this data folder and incarnation, or "".
 
         A folder binding takes effect when it is appended, like the rest of a configuration. A node
@@ -72,9 +74,9 @@ class Roster:
         retries.
         """
         if are_different_incarnations(
-            self.life, life, is_bound=self.current.has_bound(node_id, folder)
+            self.life, incarnation, is_bound=self.current.has_bound(node_id, folder)
         ):
-            return OTHER_LIFE
+            return OTHER_INCARNATION
         settled = self.at(applied).refusal(node_id, folder)
         if settled == "removed":
             return settled
@@ -85,10 +87,10 @@ class Roster:
             return latest
         return IN_DOUBT
 
-    def is_foreign(self, life_of_log: str | None) -> bool:
+    def is_foreign(self, log_incarnation: str | None) -> bool:
         """Return whether a log belongs to another incarnation, so that its node cannot lead this
         one."""
-        return bool(self.life) and life_of_log not in (None, UNNAMED, self.life)
+        return bool(self.life) and log_incarnation not in (None, UNNAMED, self.life)
 
     def expects_this(self, folder: str, *, joins: bool) -> bool:
         """Return whether this node has been, or is waiting to be, added with this folder.

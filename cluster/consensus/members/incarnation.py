@@ -1,4 +1,6 @@
-"""Incarnation ids, which distinguish unrelated logs that share a cluster id. In code: `life`.
+"""Incarnation ids, which distinguish unrelated logs that share a cluster id.
+
+Messages and stored records keep the id in a field that is named `life`.
 
 A backup can be restored twice, and a cluster can be restarted with empty folders. The members,
 secret and cluster id are then the same as before, but the log is different. The first leader
@@ -18,17 +20,17 @@ from __future__ import annotations
 
 from cluster.consensus.pysyncobj_patches import token
 
-LIFE_BYTES = 8
+INCARNATION_BYTES = 8
 UNNAMED = "-"  # Reported by a folder whose leaders ran an earlier release without incarnation ids.
-OTHER_LIFE = "other_life"
+OTHER_INCARNATION = "other_life"
 
 
 def new_incarnation_id() -> str:
-    return token(LIFE_BYTES).hex()
+    return token(INCARNATION_BYTES).hex()
 
 
-def is_named(life: str | None) -> bool:
-    return life not in (None, "", UNNAMED)
+def is_named(incarnation: str | None) -> bool:
+    return incarnation not in (None, "", UNNAMED)
 
 
 def are_different_incarnations(own: str, theirs: str | None, *, is_bound: bool) -> bool:

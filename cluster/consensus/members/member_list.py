@@ -55,13 +55,13 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
         return 0 if self.layout is None else self.layout.generation
 
     @property
-    def life_of_log(self) -> str:
+    def log_incarnation(self) -> str:
         """The incarnation of a log that ends with this configuration, or "" before its first
         leader."""
         return self.life or (UNNAMED if self.epoch else "")
 
     @property
-    def life_of_folders(self) -> str:
+    def incarnation_from_folders(self) -> str:
         """An incarnation id derived from the members' folder ids, for a cluster created without
         one. It is deterministic because earlier releases drop the id, so a later leader must derive
         it again."""
@@ -226,11 +226,11 @@ def _layout_of(old: MemberList, rest: tuple[Member, ...]) -> Layout | None:
     return msgspec.structs.replace(old.layout, regions=regions)
 
 
-def binding(old: MemberList, folders: Mapping[str, str], life: str = "") -> MemberList:
+def binding(old: MemberList, folders: Mapping[str, str], incarnation: str = "") -> MemberList:
     """Return the configuration with members bound to their data folders, and with the incarnation
     id set if it was missing. The voters do not change."""
     new = _replacing(old, {node_id: (None, folder) for node_id, folder in folders.items()})
-    return msgspec.structs.replace(new, life=old.life or life)
+    return msgspec.structs.replace(new, life=old.life or incarnation)
 
 
 def is_single_step(old: MemberList, new: MemberList) -> bool:

@@ -10,7 +10,7 @@ import logging
 
 from cluster.consensus.counters import Counters
 
-from .incarnation import OTHER_LIFE
+from .incarnation import OTHER_INCARNATION
 
 logger = logging.getLogger("quorate.consensus.mesh")
 
@@ -19,7 +19,7 @@ WORDS = {
     "other_cluster": "it belongs to another cluster",
     "removed": "it was removed from this cluster",
     "other_folder": "it lost its data folder: remove it from the cluster and add it again",
-    OTHER_LIFE: (
+    OTHER_INCARNATION: (
         "its data and this node's belong to different incarnations of the cluster, which "
         "was restored or started anew in between: move away the data folder of the node "
         "with the old data, and start that node empty, with --join"
@@ -59,7 +59,7 @@ LEFT_OVER = (
 
 # The peer may be right and this node stale. Sent so that a doubted leader can transfer leadership.
 IN_DOUBT = "folder_in_doubt"
-TOLD = frozenset({*ENDS, IN_DOUBT, OTHER_LIFE})
+REPORTED_REASONS = frozenset({*ENDS, IN_DOUBT, OTHER_INCARNATION})
 
 # Also caused by simultaneous dials and by shutdowns, so it is logged only from the 8th time.
 OFTEN_HARMLESS = {"hung_up": 8}

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.network.mesh import Refused
 from cluster.consensus.pysyncobj_patches import now
 
-from .incarnation import OTHER_LIFE
+from .incarnation import OTHER_INCARNATION
 from .refused_connection_messages import ENDS, IN_DOUBT, LEFT_OVER, report, report_known_otherwise
 
 DOUBT_HOLDS_S = 3.0  # How long a rejection counts. Peers redial at least this often.
@@ -25,7 +25,7 @@ GIVE_WAY_AFTER_S = 0.5
 GIVE_WAY_AGAIN_S = 5.0
 
 
-class Doubts(Side):
+class PeerRejections(RaftComponent):
     """Tracks the peers that reject this node's data folder or incarnation."""
 
     def __init__(self, shared: Shared) -> None:
@@ -43,9 +43,9 @@ class Doubts(Side):
         if event.reason == IN_DOUBT or (event.reason == "other_folder" and is_expected):
             self._note(event.peer)
             report_known_otherwise(self._counters, event.peer)
-        elif event.reason == OTHER_LIFE:
+        elif event.reason == OTHER_INCARNATION:
             self._other_incarnation.add(event.peer)
-            report(self._counters, OTHER_LIFE, event.peer)
+            report(self._counters, OTHER_INCARNATION, event.peer)
             if self._roster.is_majority(self._other_incarnation):
                 return LEFT_OVER.format(" and ".join(sorted(self._other_incarnation)))
         elif event.reason in ENDS:
@@ -57,11 +57,11 @@ class Doubts(Side):
 
     def _note(self, peer: str) -> None:
         at = now()
-        if not self._doubters():
+        if not self._rejecting_peers():
             self._since = at
         self._rejected_at[peer] = at
 
-    def _doubters(self) -> set[str]:
+    def _rejecting_peers(self) -> set[str]:
         """Return the peers that rejected this node recently and have not responded since."""
         since = now() - DOUBT_HOLDS_S
         return {
@@ -74,7 +74,11 @@ class Doubts(Side):
         """Return a peer to transfer leadership to because of doubters, at most every 5 s."""
         at = now()
         is_due = self._engine.is_leader and at - self._gave_way_at > GIVE_WAY_AGAIN_S
-        if not is_due or not (doubters := self._doubters()) or at - self._since < GIVE_WAY_AFTER_S:
+        if (
+            not is_due
+            or not (doubters := self._rejecting_peers())
+            or at - self._since < GIVE_WAY_AFTER_S
+        ):
             return None
         lately = at - self._config.election_min_ms / 1000
         candidates = [

@@ -19,7 +19,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.members.refused_connection_messages import TOLD, report
+from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS, report
 from cluster.consensus.public_types import ConsensusConfig
 from cluster.consensus.pysyncobj_patches import now, token, uniform
 
@@ -45,7 +45,7 @@ TWIN_SILENCE_S = 1.2
 CERTIFICATES_EVERY_S = 5.0
 BOOT_BYTES = 8
 INTRODUCE_EVERY_S = 0.5
-INTRODUCE_SAY_S = 10.0
+INTRODUCE_LOG_S = 10.0
 
 
 # A bounded set of accepted connections that have not yet authenticated.
@@ -138,10 +138,10 @@ class Network(Protocol):
     def folder(self, peer: str) -> str:
         """The data folder id of a connected peer, or of this node itself; "" if unknown."""
 
-    def life_of(self, peer: str) -> str | None:
+    def incarnation_of(self, peer: str) -> str | None:
         """Return the incarnation id that a connected peer last reported."""
 
-    def announce_incarnation(self, life: str) -> None:
+    def announce_incarnation(self, incarnation: str) -> None:
         """Set this node's incarnation id, and send it to connected peers."""
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
@@ -164,7 +164,7 @@ class Mesh:
         self._key = key
         self._cluster_id = b""
         self._folder_id = ""
-        self._life = ""
+        self._incarnation = ""
         self._peers: dict[str, asyncio.Task[None] | None] = {}
         self._boot_id = token(BOOT_BYTES)
         self._links: dict[str, Link] = {}
@@ -180,7 +180,9 @@ class Mesh:
         self._closing = False
         self._started = False
         self._introduced: asyncio.Future[bytes] | None = None
-        self.vet: Callable[[str, str, str | None], str] = lambda node_id, folder_id, life: ""
+        self.reason_to_refuse: Callable[[str, str, str | None], str] = (
+            lambda node_id, folder_id, incarnation: ""
+        )
         self.note: Callable[[Received], bool] = lambda event: False
         self.arrived = wake
         self.certificates: Certificates | None = None
@@ -190,7 +192,7 @@ class Mesh:
         self.clock = now
         self.inbox: deque[Event] = deque()
 
-    # Life ----------------------------------------------------------------------------------
+    # Lifecycle -----------------------------------------------------------------------------
 
     def bind(self) -> None:
         """Takes the port without accepting yet; ConsensusStartError says what is wrong."""
@@ -213,7 +215,7 @@ class Mesh:
                 if link is not None:
                     await asyncio.wait([link.closed], timeout=CONNECT_TIMEOUT_S)
             if not self._introduced.done():
-                if waited % INTRODUCE_SAY_S == 0:
+                if waited % INTRODUCE_LOG_S == 0:
                     names = ", ".join(self._config.peers)
                     logger.warning(
                         "cannot join the cluster yet: none of %s answers; still trying", names
@@ -264,17 +266,17 @@ class Mesh:
         known = link.hello.folder_id if link is not None and link.hello is not None else ""
         return self._folder_id if peer == self.node_id else known
 
-    def life_of(self, peer: str) -> str | None:
+    def incarnation_of(self, peer: str) -> str | None:
         link = self._links.get(peer)
         return link.hello.life if link is not None and link.hello is not None else None
 
-    def announce_incarnation(self, life: str) -> None:
-        self._life = life
+    def announce_incarnation(self, incarnation: str) -> None:
+        self._incarnation = incarnation
         for link in list(self._links.values()):
-            link.announce_incarnation(life)
+            link.announce_incarnation(incarnation)
 
     def _refusal(self, peer: str) -> str:
-        return self.vet(peer, self.folder(peer), self.life_of(peer))
+        return self.reason_to_refuse(peer, self.folder(peer), self.incarnation_of(peer))
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
         for peer in [peer for peer in self._peers if peer not in peers]:
@@ -333,7 +335,7 @@ class Mesh:
             self._folder_id,
             self._boot_id,
             config.meta,
-            self._life,
+            self._incarnation,
         )
 
     def judge(self, link: Link) -> str:
@@ -349,7 +351,7 @@ class Mesh:
             return "other_cluster" if hello.cluster_id else "introduction"
         if hello.node_id == self.node_id:
             return "this_node_itself" if hello.boot_id == self._boot_id else "same_id_twice"
-        if refusal := self.vet(hello.node_id, hello.folder_id, hello.life):
+        if refusal := self.reason_to_refuse(hello.node_id, hello.folder_id, hello.life):
             return refusal
         if link.dialed not in (None, hello.node_id):
             return "wrong_member"
@@ -373,7 +375,7 @@ class Mesh:
 
     def refused(self, link: Link, reason: str) -> None:
         """Queue a `Refused` event for a peer that rejected this connection."""
-        if reason in TOLD:
+        if reason in REPORTED_REASONS:
             self.inbox.append(Refused(link.dialed or link.peer, reason))
             self.wake()
 
@@ -390,7 +392,7 @@ class Mesh:
         self._metas[link.peer] = link.hello.meta
         self.counters.connections += 1
         self.inbox.append(Connected(link.peer, link.epoch))
-        link.announce_incarnation(self._life)
+        link.announce_incarnation(self._incarnation)
         self.wake()
 
     def link_down(self, link: Link, reason: str, *, was_up: bool) -> None:

@@ -55,7 +55,7 @@ class Append(msgspec.Struct, tag=3, array_like=True, frozen=True):
     """Raft's AppendEntries, for entries after (prev_index, prev_term). A heartbeat has none.
 
     In this and the following messages, `life` is the incarnation id in the sender's log, committed
-    or not (see `MemberList.life_of_log`). It is None from an earlier release.
+    or not (see `MemberList.log_incarnation`). It is None from an earlier release.
     """
 
     term: Natural

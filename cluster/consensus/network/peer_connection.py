@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from cluster.consensus.members.refused_connection_messages import TOLD
+from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
 
 from .handshake import Handshake, HandshakeError
 from .message_format import (
@@ -66,7 +66,8 @@ class Link(asyncio.Protocol):
         self.peer = ""
         self.epoch = 0
         self.hello: Hello | None = None
-        self.said: str | None = None  # The incarnation id that this node last sent.
+        # The incarnation id that this node last sent.
+        self.announced_incarnation: str | None = None
         self.writable = True
         self.last_read = mesh.clock()
         self.has_written = False  # Whether anything was sent since the last keep-alive check.
@@ -132,7 +133,7 @@ class Link(asyncio.Protocol):
     def greet(self) -> None:
         """Send this node's `Hello`."""
         hello = self._mesh.hello()
-        self.said = hello.life
+        self.announced_incarnation = hello.life
         self.send(hello)
 
     def _greet(self, data: bytes) -> None:
@@ -196,10 +197,14 @@ class Link(asyncio.Protocol):
         self.hello = msgspec.structs.replace(self.hello, life=hello.life)
         self._mesh.look_again()
 
-    def announce_incarnation(self, life: str) -> None:
+    def announce_incarnation(self, incarnation: str) -> None:
         """Resend `Hello` if this node's incarnation id changed and the peer's release supports
         it."""
-        if self.said != life and self.hello is not None and self.hello.life is not None:
+        if (
+            self.announced_incarnation != incarnation
+            and self.hello is not None
+            and self.hello.life is not None
+        ):
             self.greet()
 
     def refuse(self, reason: str) -> None:
@@ -207,7 +212,7 @@ class Link(asyncio.Protocol):
         node. A node of another cluster gets `Hello` too, so that it can tell what is wrong."""
         if reason in ("introduction", "other_cluster") and self.dialed is None:
             self.send(self._mesh.hello())
-        elif reason in TOLD:
+        elif reason in REPORTED_REASONS:
             self.send(Refusal(reason))
         transport, self._transport = self._transport, None
         self._finish(reason)

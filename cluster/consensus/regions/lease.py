@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import math
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.election import Election
@@ -27,7 +27,7 @@ SILENCE_MIN_S = 2.0  # Without a lease, a member still waits long enough for an 
 NO_LEASE = "the standby lease has expired"
 
 
-class Lease(Side):
+class Lease(RaftComponent):
     """Both sides of the lease. `period_ms` is 0 if the cluster has none."""
 
     def __init__(self, shared: Shared, election: Election) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.members.member_list import MemberList, config_entry, founded
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding, generation_of
@@ -43,7 +43,7 @@ def has_more_than(journal: Journal, commit: int, founding: Founding) -> bool:
     return is_previous and founding.ends_in(at_cut)
 
 
-class Founder(Side):
+class Founder(RaftComponent):
     """The candidate and the voter of a founding. A node does neither unless `may_leave()` says that
     it is free to leave its generation."""
 
@@ -73,7 +73,7 @@ class Founder(Side):
         ask = FoundingAsk((self._proposed.layout or NO_LAYOUT).foundings)
         for peer in founders:
             if peer != node_id:
-                self._send_queue.say(peer, ask)
+                self._send_queue.send_when_durable(peer, ask)
         self.on_vote(node_id, FoundingVote(term))
 
     def _may_vote_in(self, term: int) -> bool:
@@ -87,7 +87,7 @@ class Founder(Side):
             return
         if not has_more_than(self._journal, self._engine.commit_index, later[0]):
             self._engine.vote_in(later[-1].term, peer)
-            self._send_queue.say(peer, FoundingVote(later[-1].term))
+            self._send_queue.send_when_durable(peer, FoundingVote(later[-1].term))
 
     def on_vote(self, peer: str, message: FoundingVote) -> None:
         proposed, engine = self._proposed, self._engine

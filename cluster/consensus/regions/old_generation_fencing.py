@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
     Founding,
@@ -48,7 +48,7 @@ def fenced_text(founding: Founding, folder: object, node_id: str) -> str:
     return FENCED.format(founders, founding.generation, founding.cut, folder, node_id)
 
 
-class Fencing(Side):
+class Fencing(RaftComponent):
     """Announces committed foundings and acts on announcements. `fail(reason)` stops this node."""
 
     def __init__(self, shared: Shared, fail: Callable[[str], None]) -> None:
@@ -68,9 +68,9 @@ class Fencing(Side):
         layout = self._roster.at(self._engine.applied_index).layout or NO_LAYOUT
         if layout.foundings != self._announced:
             self._announced = layout.foundings
-            self._tell_all(Founded(layout.foundings))
+            self._notify_all(Founded(layout.foundings))
 
-    def _tell_all(self, message: Founded) -> None:
+    def _notify_all(self, message: Founded) -> None:
         for peer in sorted(self._connected):
             self._send_queue.send(peer, message)
 
@@ -98,5 +98,5 @@ class Fencing(Side):
     def _fence(self, founding: Founding, news: Founded) -> None:
         why = fenced_text(founding, self._config.data_dir, self._config.node_id)
         self.mark_folder(founding, why)
-        self._tell_all(news)
+        self._notify_all(news)
         self._fail(why)

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.members.change_safety_rules import Membership
 from cluster.consensus.members.member_list import with_layout
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout, generation_of
@@ -47,7 +47,7 @@ NO_REGIONS = (
 LAG_SAMPLES_MAX = 4096
 
 
-class Regions(Side):
+class Regions(RaftComponent):
     """The regions as one node sees them.
 
     The owner sets `is_allowed`, which says whether all members understand a `Layout`, and
@@ -156,7 +156,7 @@ class Regions(Side):
 
     def _on_survey(self, peer: str, message: Survey) -> None:
         grants = self.lease.grant(peer, message.own_term, message.lease_ms)
-        self._send_queue.say(peer, self.describe(message, grants=grants))
+        self._send_queue.send_when_durable(peer, self.describe(message, grants=grants))
 
     def _on_reply(self, peer: str, message: SurveyReply) -> None:
         if peer not in self._roster.others:
@@ -277,7 +277,7 @@ class Regions(Side):
         self._membership.change(with_layout(self._roster.current, layout), callback)
 
 
-class Lag(Side):
+class Lag(RaftComponent):
     """Measures replication lag: the age of the oldest committed entry that a member lacks.
 
     The leader remembers when its commit index advanced. A new leader does not know when earlier

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.members.change_safety_rules import HEARD_WITHIN_S, Membership
 from cluster.consensus.members.member_list import MemberList, demoting, promoting, with_layout
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
@@ -45,7 +45,7 @@ def with_successor(layout: Layout, voters: tuple[str, ...]) -> Layout:
     return replace(layout, successor=min(eligible, key=voting.__contains__, default=""))
 
 
-class Placement(Side):
+class Placement(RaftComponent):
     """Makes the automatic changes that concern regions. `meta_of(peer)` returns what a peer said
     about itself when it connected."""
 

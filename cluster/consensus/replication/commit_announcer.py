@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.pysyncobj_patches import now
 
 from .proposals import Proposals
@@ -27,7 +27,7 @@ def call_after_delay(work: Work) -> None:
     loop.call_later(ANNOUNCE_AFTER_S, loop.call_soon, work)
 
 
-class Announcer(Side):
+class Announcer(RaftComponent):
     """Sends the leader's commit index to followers after a short delay."""
 
     def __init__(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.log.full_disk_handling import Space
 from cluster.consensus.members.incarnation import is_named
 from cluster.consensus.members.regions_and_generations import generation_of
@@ -29,7 +29,7 @@ from cluster.consensus.safety_guards import log_is_current
 STALL_RESETS_MAX = 3
 
 
-class Election(Side):
+class Election(RaftComponent):
     """Decides when this node campaigns and which candidates it considers."""
 
     def __init__(self, shared: Shared, space: Space) -> None:
@@ -137,9 +137,9 @@ class Election(Side):
         self._asked_in = self._engine.term
         self._granted = {self._config.node_id}
         self._counters.prevotes_started += 1
-        journal, life = self._journal, self._roster.life_of_log
+        journal, incarnation = self._journal, self._roster.log_incarnation
         question = PreVote(
-            self._engine.term + 1, journal.last_index, journal.last_term, self._round, life
+            self._engine.term + 1, journal.last_index, journal.last_term, self._round, incarnation
         )
         for peer in self._roster.voters:
             self._send_queue.send(peer, question)
@@ -158,7 +158,7 @@ class Election(Side):
             self.promised = (peer, message.term)
             self._promised_at = now()
             self._delay_campaign(abandon=bool(rival))
-        self._send_queue.say(peer, PreVoteReply(term, message.round, granted))
+        self._send_queue.send_when_durable(peer, PreVoteReply(term, message.round, granted))
 
     @property
     def _own_end(self) -> tuple[int, int]:
@@ -170,9 +170,13 @@ class Election(Side):
         A blank log loses to a log with a committed incarnation id, whatever its terms. Otherwise
         neither node could be elected.
         """
-        end, life = (message.last_term, message.last_index), message.life
-        has_past = life and is_named(life) and life == self._network.life_of(peer)
-        if has_past and life != self._roster.life_of_log and self._journal.is_blank:
+        end, incarnation = (message.last_term, message.last_index), message.life
+        has_past = (
+            incarnation
+            and is_named(incarnation)
+            and incarnation == self._network.incarnation_of(peer)
+        )
+        if has_past and incarnation != self._roster.log_incarnation and self._journal.is_blank:
             return max(end, self._own_end)
         return end
 
@@ -208,14 +212,14 @@ class Election(Side):
 
     def request(self, term: int, last_index: int, last_term: int) -> RequestVote:
         """Build the vote request for the engine's campaign."""
-        life = self._roster.life_of_log
-        return RequestVote(term, last_index, last_term, self._is_transfer, life)
+        incarnation = self._roster.log_incarnation
+        return RequestVote(term, last_index, last_term, self._is_transfer, incarnation)
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
         engine = self._engine
         if message.term < engine.term:
             if self._guards.on("c3_higher_term"):
-                self._send_queue.say(peer, HigherTerm(engine.term))
+                self._send_queue.send_when_durable(peer, HigherTerm(engine.term))
             return
         if self._roster.is_foreign(message.life):
             self._counters.dropped["vote_of_other_life"] += 1

@@ -84,10 +84,10 @@ class Acceptor:
             self.space.tell(peer)
         if plan.reset_to is not None:
             reply = AppendReply(message.term, message.seq, plan.reset_to, True, False)
-            self.send_queue.say(peer, reply)
+            self.send_queue.send_when_durable(peer, reply)
         elif message.count:
             reply = AppendReply(message.term, message.seq, plan.matched + 1, False, True)
-            self.send_queue.say(peer, reply)
+            self.send_queue.send_when_durable(peer, reply)
         else:
             self._answer_heartbeat(peer, message, plan.matched)
 
@@ -119,7 +119,7 @@ class Acceptor:
         if term < engine.term:
             self.counters.dropped["old_leader"] += 1
             if self.guards.on("c3_higher_term"):
-                self.send_queue.say(peer, HigherTerm(engine.term))
+                self.send_queue.send_when_durable(peer, HigherTerm(engine.term))
             return False
         known = engine.leader()
         if term == engine.term and (engine.is_leader or known not in (None, peer)):
@@ -135,8 +135,8 @@ class Acceptor:
         return True
 
     def _plan(self, message: Append, entries: list[Entry]) -> AppendPlan:
-        is_same_life = is_named(message.life) and message.life == self.roster.life_of_log
-        if message.life is not None and not is_same_life and self.journal.is_blank:
+        is_same_incarnation = is_named(message.life) and message.life == self.roster.log_incarnation
+        if message.life is not None and not is_same_incarnation and self.journal.is_blank:
             return self._plan_from_beginning(message, entries)
         return self._plan_by_terms(message, entries)
 
@@ -151,7 +151,7 @@ class Acceptor:
         journal, engine = self.journal, self.engine
         begin, end = journal.first_index, (journal.last_index, journal.last_term)
         compared = max(begin, self.compared)
-        has_no_other_name = self.agreed >= begin and not is_named(self.roster.life_of_log)
+        has_no_other_name = self.agreed >= begin and not is_named(self.roster.log_incarnation)
         if message.prev_index > compared and not has_no_other_name:
             return AppendPlan(*end, [], reset_to=compared + 1)
         plan = plan_append(journal, begin, message, entries, agreed=self.agreed)
@@ -212,4 +212,4 @@ class Acceptor:
             self.send_queue.send(peer, reply)
         else:
             reply = AppendReply(message.term, message.seq, matched + 1, False, True)
-            self.send_queue.say(peer, reply)
+            self.send_queue.send_when_durable(peer, reply)

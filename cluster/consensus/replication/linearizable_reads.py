@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.network.message_format import (
     HigherTerm,
     ReadAnswer,
@@ -60,7 +60,7 @@ class Round:
 
 
 @dataclass(slots=True)
-class Asked:
+class PendingReadIndex:
     """This follower's pending request to the leader, and the reads that wait for it."""
 
     leader: str
@@ -78,7 +78,7 @@ class Confirmed:
     reads: list[Read]
 
 
-class Reads(Side):
+class Reads(RaftComponent):
     """Serves linearizable reads, on the event loop only. Only `call_back` calls the callbacks."""
 
     def __init__(self, shared: Shared, replicator: Replicator) -> None:
@@ -89,7 +89,7 @@ class Reads(Side):
         self._queued: list[Read] = []  # Not yet part of a round or request.
         self._questions: dict[str, Question] = {}  # The newest request of each follower.
         self._round: Round | None = None
-        self._asked: Asked | None = None
+        self._asked: PendingReadIndex | None = None
         self._ask_not_before = 0.0
         self._confirmed: list[Confirmed] = []
         self._ended: deque[tuple[Read, int | ReadError]] = deque()
@@ -245,7 +245,7 @@ class Reads(Side):
         if message.term == engine.term and engine.leader() == peer:
             self._send_queue.send(peer, ReadPong(message.term, message.seq))
         elif message.term < engine.term and self._guards.on("c3_higher_term"):
-            self._send_queue.say(peer, HigherTerm(engine.term))
+            self._send_queue.send_when_durable(peer, HigherTerm(engine.term))
 
     def _follow(self) -> None:
         self._take_back_round()
@@ -266,7 +266,7 @@ class Reads(Side):
         if not self._queued or not epoch or now() < self._ask_not_before:
             return
         self._seq += 1
-        self._asked = Asked(leader, epoch, self._seq, now(), self._queued)
+        self._asked = PendingReadIndex(leader, epoch, self._seq, now(), self._queued)
         self._queued = []
         self._send_queue.send(leader, ReadAsk(self._seq))
 

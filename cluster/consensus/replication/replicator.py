@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from cluster.consensus.component_dependencies import Shared, Side
+from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.log.full_disk_handling import Space
 from cluster.consensus.network.message_format import (
     EMPTY,
@@ -59,7 +59,7 @@ class FollowerProgress:
         return len(self.in_flight) < WINDOW_MESSAGES and self.in_flight_bytes < WINDOW_BYTES
 
 
-class Replicator(Side):
+class Replicator(RaftComponent):
     """Replicates the leader's log to all followers and computes the commit index."""
 
     def __init__(self, shared: Shared, space: Space) -> None:
@@ -217,7 +217,7 @@ class Replicator(Side):
         self, peer: str, progress: FollowerProgress, seq: int, count: int, blob: Blob
     ) -> bool:
         previous, commit = progress.next_index - 1, self._engine.commit_index
-        known = seq, commit, previous, count, self._roster.life_of_log
+        known = seq, commit, previous, count, self._roster.log_incarnation
         if self._latest is None or self._latest[0] != known:
             term, previous_term = self._engine.term, self._journal.term_at(previous) or 0
             message = Append(term, seq, commit, previous, previous_term, count, known[-1])

@@ -29,7 +29,7 @@ class SendQueue:
         """Send a message immediately. Use this only if it makes no claim about durable state."""
         return self._network.send(peer, message, blob)
 
-    def say(self, peer: str, message: Message) -> None:
+    def send_when_durable(self, peer: str, message: Message) -> None:
         """Send a message once everything journaled so far is durable."""
         journal = self._journal
         if journal.is_durable or not self._waits_for_disk:

@@ -27,7 +27,7 @@ from cluster.consensus.replication.follower_appends import Acceptor
 from cluster.consensus.safety_guards import ALL_ON, Guards
 
 from .file import SnapshotFile, SnapshotFileError
-from .receive import Arrived, SnapshotReceiver
+from .receive import SnapshotReceiver, VerifiedSnapshot
 from .store import SnapshotStore
 
 NO_ROOM_S = 5.0  # After running out of space, refuse chunks for this long.
@@ -83,7 +83,7 @@ class Installer:
             return
         acceptor.send_queue.send(peer, SnapshotReply(chunk.term, chunk.seq, chunk.index, have))
 
-    def on_arrived(self, peer: str, arrived: Arrived) -> None:
+    def on_arrived(self, peer: str, arrived: VerifiedSnapshot) -> None:
         """Install a received snapshot. Called on the event loop once its file is verified and
         durable."""
         acceptor = self._acceptor
@@ -104,7 +104,7 @@ class Installer:
             restore(self._machine, self._store, snapshot)
         keeps_log = journal.term_at(snapshot.index) == snapshot.term
         keeps_log = keeps_log and acceptor.guards.on("a5_keep_suffix")
-        if journal.is_blank and members.life_of_log != self._roster.life_of_log:
+        if journal.is_blank and members.log_incarnation != self._roster.log_incarnation:
             # The entry has the same index and term but is of another incarnation.
             keeps_log = False
         if not keeps_log:
@@ -124,7 +124,9 @@ class Installer:
         if not self._acceptor.guards.on("a5_ack_index"):
             index = self._acceptor.journal.last_index  # what the library claims
         if term == self._acceptor.engine.term:
-            self._acceptor.send_queue.say(peer, AppendReply(term, seq, index + 1, False, True))
+            self._acceptor.send_queue.send_when_durable(
+                peer, AppendReply(term, seq, index + 1, False, True)
+            )
 
     def _is_too_old(self, index: int) -> bool:
         acceptor = self._acceptor

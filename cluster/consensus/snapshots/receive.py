@@ -23,7 +23,7 @@ RESERVE_BYTES = 1 << 20  # Only the journal may use the last of the disk's space
 
 
 @dataclass(frozen=True)
-class Arrived:
+class VerifiedSnapshot:
     """The result of verifying a complete file."""
 
     snapshot: SnapshotFile | None
@@ -38,8 +38,10 @@ class SnapshotReceiver:
     def __init__(
         self,
         store: SnapshotStore,
-        verify: Callable[[Callable[[], Arrived], Callable[[Arrived], None]], None],
-        on_arrived: Callable[[str, Arrived], None],
+        verify: Callable[
+            [Callable[[], VerifiedSnapshot], Callable[[VerifiedSnapshot], None]], None
+        ],
+        on_arrived: Callable[[str, VerifiedSnapshot], None],
         guards: Guards = ALL_ON,
     ) -> None:
         self._verifies_first = guards.on("a5_verify_first")
@@ -102,7 +104,7 @@ class SnapshotReceiver:
         self._is_verifying = True
         store, path, verifies_first = self._store, self._path, self._verifies_first
 
-        def job() -> Arrived:
+        def job() -> VerifiedSnapshot:
             try:
                 store.sync(path)
                 if verifies_first:
@@ -112,23 +114,23 @@ class SnapshotReceiver:
                     store.past.break_off(index)
                 return self._loaded(snapshot)
             except (SnapshotFileError, OSError) as error:
-                return Arrived(None, f"snapshot {index} from {peer}: {error}")
+                return VerifiedSnapshot(None, f"snapshot {index} from {peer}: {error}")
 
-        def done(arrived: Arrived) -> None:
+        def done(arrived: VerifiedSnapshot) -> None:
             self._is_verifying = False
             self._close()
             self._on_arrived(peer, arrived)
 
         self._verify(job, done)
 
-    def _loaded(self, snapshot: SnapshotFile) -> Arrived:
+    def _loaded(self, snapshot: SnapshotFile) -> VerifiedSnapshot:
         if self.load is None:
-            return Arrived(snapshot)
+            return VerifiedSnapshot(snapshot)
         try:
-            return Arrived(snapshot, adopt=self.load(snapshot))
+            return VerifiedSnapshot(snapshot, adopt=self.load(snapshot))
         except (ValueError, OSError):
             # The installer retries on the event loop and reports the error.
-            return Arrived(snapshot)
+            return VerifiedSnapshot(snapshot)
 
     def _close(self) -> None:
         if self._descriptor >= 0:

@@ -33,7 +33,7 @@ LEADER_SHARE = 1.5  # the leader waits longer, so that followers snapshot first 
 # it normally gets. That size grows with the snapshot, as does the time that a transfer takes.
 LOG_BYTES_FACTOR = 4
 HUNG_AFTER_S = 60.0  # The child is killed if its file has not grown for this long.
-LOOK_EVERY_S = 1.0
+CHECK_INTERVAL_S = 1.0
 HISTORY_WAIT_S = 60.0
 # If compaction is blocked, the node refuses entries at this multiple of the size limit.
 STUCK_FACTOR = 8
@@ -197,7 +197,7 @@ class Snapshotter:
         """Kill the child if its file stops growing."""
         size, grown_at = -1, now()
         while now() - grown_at < HUNG_AFTER_S:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(CHECK_INTERVAL_S)
             before = size
             with contextlib.suppress(OSError):
                 size = self._store.bytes_of(path)

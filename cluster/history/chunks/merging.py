@@ -216,6 +216,6 @@ def _decoded(form: int, blob: bytes) -> Chunk | None:
     return read if read.is_whole else None
 
 
-def begin_anew(db: sqlite3.Connection) -> None:
+def restart_passes(db: sqlite3.Connection) -> None:
     """Restarts both passes, in the open transaction, after chunks of older entries have arrived."""
     db.execute("UPDATE progress SET merged_to = 0, packed_to = 0")

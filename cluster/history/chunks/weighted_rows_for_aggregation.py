@@ -15,8 +15,8 @@ from typing import Any
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.machine.effects import UNDONE
 
-SAID = ("status", "queue", "name", "tags")
-SUMMED = (*SAID, "finished_ms", "run_at_ms", "started_ms", "error_type")
+GROUPING_FIELDS = ("status", "queue", "name", "tags")
+SUMMED = (*GROUPING_FIELDS, "finished_ms", "run_at_ms", "started_ms", "error_type")
 RARE = ("attempts", "paid", "uses", "repeats")  # chunks with these fields are not collapsed
 
 Ends = Sequence[tuple[int, int]]

@@ -1,5 +1,5 @@
-"""Builds the next message (`Piece`) of a history transfer to a peer. The message holds the next
-rows of this node's history in log order.
+"""Builds the next message (`TransferMessage`) of a history transfer to a peer. The message holds
+the next rows of this node's history in log order.
 
 Chunks are ordered by job id, so the chunks that overlap the next log entries are decoded and their
 rows sorted. `span_max`, the most entries that any chunk spans, limits the search for them.
@@ -15,9 +15,9 @@ from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.transfer_message import BYTES_MAX, ROWS_MAX, Piece
+from cluster.history.transfer.transfer_message import BYTES_MAX, ROWS_MAX, TransferMessage
 
-CHUNKS_MAX = 512  # chunks examined to decide where a piece ends
+CHUNKS_MAX = 512  # chunks examined to decide where a message ends
 
 ReadChunk = Callable[[int], Chunk]
 Pick = tuple[int, int, int, int]  # index, job id, which chunk, position in it
@@ -25,8 +25,8 @@ Pick = tuple[int, int, int, int]  # index, job id, which chunk, position in it
 
 def cut(
     db: sqlite3.Connection, read_chunk: ReadChunk, start: LogPlace, last_index: int, since_ms: int
-) -> Piece:
-    """Returns a piece with the next rows after `start`, up to entry `last_index` at most, that
+) -> TransferMessage:
+    """Returns a message with the next rows after `start`, up to entry `last_index` at most, that
     finished at or after `since_ms`. The caller must ensure that this range has no gap."""
     span_max, pruned_ms = db.execute("SELECT span_max, pruned_ms FROM progress").fetchone()
     reach = _reach(db, start, last_index, since_ms, span_max)
@@ -44,7 +44,7 @@ def cut(
     taken = _fitting(chunks, rows, step_bytes)
     whole = len(taken) == len(rows)
     end = LogPlace(reach + 1) if whole else LogPlace(*taken[-1][:2])
-    return Piece(
+    return TransferMessage(
         *start,
         *end,
         rows=len(taken),

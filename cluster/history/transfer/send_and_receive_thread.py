@@ -1,8 +1,8 @@
 """Serves history to peers and stores history from peers, in a dedicated thread.
 
 A node refuses a log range that it is missing itself, so a gap is never mistaken for a range without
-jobs. A received piece is written in the transaction that shrinks its gap, so a crash neither loses
-nor duplicates it.
+jobs. A received message is written in the transaction that shrinks its gap, so a crash neither
+loses nor duplicates it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,11 @@ from cluster.history.sqlite_store import Store, WriteProgress
 from cluster.history.transfer import gaps, message_builder
 from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import Gap, LogPlace
-from cluster.history.transfer.transfer_message import Piece, PieceCodec, PieceError
+from cluster.history.transfer.transfer_message import (
+    TransferCodec,
+    TransferMessage,
+    TransferMessageError,
+)
 
 CACHE_BYTES = 8 << 20  # pieces are read once, one after the other
 RENEW_EVERY_S = 10.0  # limits recovery attempts on a disk that keeps failing
@@ -43,7 +47,7 @@ T = TypeVar("T")
 Checked = list[tuple[int, bytes, Chunk]]  # format, blob and decoded chunk
 
 
-class LackingError(HistoryError):
+class RangeMissingError(HistoryError):
     """This node cannot serve the requested range, because the range is missing here too."""
 
 
@@ -52,8 +56,8 @@ class BusyError(HistoryError):
 
 
 class StoreResult(NamedTuple):
-    """The result of storing a piece: where the next piece starts, the numbers of new rows and of
-    events, and the remaining gaps."""
+    """The result of storing a message: where the next message starts, the numbers of new rows and
+    of events, and the remaining gaps."""
 
     end: LogPlace
     rows: int
@@ -90,11 +94,11 @@ class Exchange:
         return await self.retry_after_repair(lambda: self._run(lambda store: store.standing()))
 
     async def offer(
-        self, seal: PieceCodec, start: LogPlace, last_index: int, since_ms: int
+        self, seal: TransferCodec, start: LogPlace, last_index: int, since_ms: int
     ) -> bytes:
         """Returns the next piece after `start`, encoded and checksummed.
 
-        Raises LackingError, BusyError, or HistoryError when the file cannot be read.
+        Raises RangeMissingError, BusyError, or HistoryError when the file cannot be read.
         """
         if self._offers >= OFFERS_MAX:
             raise BusyError("this node is busy sending history to other nodes; try again later")
@@ -108,11 +112,11 @@ class Exchange:
         self.counts["rows_given"] += rows
         return sealed
 
-    async def take(self, seal: PieceCodec, start: LogPlace, sealed: bytes) -> StoreResult:
-        """Stores a piece that fills part of a gap from `start` on.
+    async def take(self, seal: TransferCodec, start: LogPlace, sealed: bytes) -> StoreResult:
+        """Stores a message that fills part of a gap from `start` on.
 
-        Raises PieceError if it is not the requested piece, and HistoryError if it cannot be
-        written.
+        Raises TransferMessageError if it is not the requested piece, and HistoryError if it cannot
+        be written.
         """
         pending = self._missing.pending()
         taken = await self.retry_after_repair(
@@ -223,14 +227,14 @@ class Exchange:
         except sqlite3.Error as error:
             raise failure(self._path, "exchanged", error) from error
 
-    def _take(self, seal: PieceCodec, start: LogPlace, sealed: bytes) -> StoreResult:
-        piece, chunks = _opened(seal, start, sealed)
-        return self._changed(lambda store: _write(store, piece, chunks))
+    def _take(self, seal: TransferCodec, start: LogPlace, sealed: bytes) -> StoreResult:
+        message, chunks = _opened(seal, start, sealed)
+        return self._changed(lambda store: _write(store, message, chunks))
 
     # -- giving ----------------------------------------------------------------------------------
 
     def _cut(
-        self, store: Store, seal: PieceCodec, start: LogPlace, last_index: int, since_ms: int
+        self, store: Store, seal: TransferCodec, start: LogPlace, last_index: int, since_ms: int
     ) -> tuple[int, bytes]:
         with store.moment():
             standing = store.standing()
@@ -238,48 +242,48 @@ class Exchange:
             for first, last in gaps.between(standing.complete_to, lacking):
                 if first <= start.entry <= last:
                     end = min(last, last_index)
-                    piece = message_builder.cut(store.db, store.chunk, start, end, since_ms)
-                    return piece.rows, seal.close(piece)
-        raise LackingError(
+                    message = message_builder.cut(store.db, store.chunk, start, end, since_ms)
+                    return message.rows, seal.close(message)
+        raise RangeMissingError(
             f"this node's job history lacks log entry {start.entry}, so it cannot send the jobs "
             "that finished there to another node"
         )
 
 
-def _opened(seal: PieceCodec, start: LogPlace, sealed: bytes) -> tuple[Piece, Checked]:
-    piece = seal.open(sealed)
-    if piece.start != start or piece.end <= start:
-        raise PieceError(
+def _opened(seal: TransferCodec, start: LogPlace, sealed: bytes) -> tuple[TransferMessage, Checked]:
+    message = seal.open(sealed)
+    if message.start != start or message.end <= start:
+        raise TransferMessageError(
             "the batch of finished jobs that another node sent covers other log entries than "
             "this node requested"
         )
-    return piece, [(form, blob, _checked(form, blob, piece)) for form, blob in piece.chunks]
+    return message, [(form, blob, _checked(form, blob, message)) for form, blob in message.chunks]
 
 
-def _write(store: Store, piece: Piece, chunks: Checked) -> StoreResult:
-    start = piece.start
+def _write(store: Store, message: TransferMessage, chunks: Checked) -> StoreResult:
+    start = message.start
     rows = 0
     try:
         # Sync the last piece. Once this history reports that it is complete, the sender may be
         # removed.
-        is_last = _is_last(store.db, start, piece.end)
+        is_last = _is_last(store.db, start, message.end)
         with transaction(store.db, durable=is_last):
-            _close(store.db, start, piece.end)
+            _close(store.db, start, message.end)
             inserts = Inserts(store.db)
             for form, blob, read in chunks:
                 rows += insert_new(store, inserts, form, blob, read)
-            schedule_runs.write(store.db, [], piece.events)
-            step_journals.take(store.db, piece.steps)
+            schedule_runs.write(store.db, [], message.events)
+            step_journals.take(store.db, message.steps)
             inserts.done()
-            kept_from_ms = (piece.kept_from_ms,)
+            kept_from_ms = (message.kept_from_ms,)
             store.db.execute("UPDATE progress SET pruned_ms = max(pruned_ms, ?)", kept_from_ms)
             if is_last:
-                merging.begin_anew(store.db)
+                merging.restart_passes(store.db)
             left = gaps.read(store.db)
     except BaseException:
         store.forget()  # the rolled-back chunk ids will be reused
         raise
-    return StoreResult(piece.end, rows, len(piece.events), left)
+    return StoreResult(message.end, rows, len(message.events), left)
 
 
 def _is_last(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> bool:
@@ -299,8 +303,8 @@ def _close(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> None:
     )
 
 
-def _checked(form: int, blob: bytes, piece: Piece) -> Chunk:
-    """Decodes and validates a chunk of a piece. Raises PieceError if it is invalid."""
+def _checked(form: int, blob: bytes, message: TransferMessage) -> Chunk:
+    """Decodes and validates a chunk of a message. Raises TransferMessageError if it is invalid."""
     try:
         rows = Chunk.decode(form, blob)
         ids = rows.ids
@@ -310,13 +314,15 @@ def _checked(form: int, blob: bytes, piece: Piece) -> Chunk:
         for position in range(len(ids)):
             rows.row(position)
     except (zlib.error, msgspec.MsgspecError, ValueError, TypeError) as error:
-        raise PieceError(
+        raise TransferMessageError(
             f"the batch of finished jobs that another node sent cannot be decoded: {error}"
         ) from error
     if len(bands) != 1 or any(low >= high for low, high in pairwise(ids)):
-        raise PieceError("the batch of finished jobs that another node sent has jobs out of order")
-    if not all(piece.start < place <= piece.end for place in places):
-        raise PieceError(
+        raise TransferMessageError(
+            "the batch of finished jobs that another node sent has jobs out of order"
+        )
+    if not all(message.start < place <= message.end for place in places):
+        raise TransferMessageError(
             "the batch of finished jobs that another node sent has jobs from outside the range "
             "of log entries that it declares"
         )

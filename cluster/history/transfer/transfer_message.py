@@ -1,6 +1,6 @@
 """The message in which nodes transfer history, and its checksum.
 
-A piece holds all jobs that finished in a range of the log, encoded as chunks, except for those
+A message holds all jobs that finished in a range of the log, encoded as chunks, except for those
 beyond the receiver's retention period. The seal is a digest of the content and the cluster id,
 keyed with the cluster's secret if there is one. It keeps damaged pieces and pieces from other
 clusters out of the file.
@@ -22,11 +22,11 @@ SEAL_BYTES = 32
 PERSON = b"quorate-history"
 
 
-class PieceError(HistoryError):
-    """A received piece of history is invalid. None of it was written."""
+class TransferMessageError(HistoryError):
+    """A received message of history is invalid. None of it was written."""
 
 
-class Piece(msgspec.Struct, array_like=True, frozen=True):
+class TransferMessage(msgspec.Struct, array_like=True, frozen=True):
     """The history rows after (`index`, `after_id`) through (`next_index`, `next_after_id`).
 
     `chunks` are (format, blob). The sender may have pruned jobs that finished before
@@ -54,11 +54,11 @@ class Piece(msgspec.Struct, array_like=True, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Piece).decode
+_decode = msgspec.msgpack.Decoder(TransferMessage).decode
 
 
-class PieceCodec:
-    """Encodes pieces with a digest that is specific to one cluster, and verifies that digest."""
+class TransferCodec:
+    """Encodes messages with a digest that is specific to one cluster, and verifies that digest."""
 
     def __init__(self, cluster_id: str, secret: str | None) -> None:
         key = hashlib.sha256(secret.encode()).digest() if secret else b""
@@ -66,23 +66,23 @@ class PieceCodec:
             cluster_id.encode(), digest_size=SEAL_BYTES, key=key, person=PERSON
         )
 
-    def close(self, piece: Piece) -> bytes:
-        content = _encode(piece)
+    def close(self, message: TransferMessage) -> bytes:
+        content = _encode(message)
         return self._of(content) + content
 
-    def open(self, sealed: bytes) -> Piece:
-        """Verifies and decodes a piece. Raises PieceError unless a node of this cluster sealed
-        it."""
+    def open(self, sealed: bytes) -> TransferMessage:
+        """Verifies and decodes a message. Raises TransferMessageError unless a node of this cluster
+        sealed it."""
         content = memoryview(sealed)[SEAL_BYTES:]
         if self._of(content) != sealed[:SEAL_BYTES]:
-            raise PieceError(
+            raise TransferMessageError(
                 "the batch of finished jobs that another node sent is damaged, or is another "
                 "cluster's"
             )
         try:
             return _decode(content)
         except msgspec.MsgspecError as error:
-            raise PieceError(
+            raise TransferMessageError(
                 "the batch of finished jobs that another node sent is not understood by this "
                 f"release: {error}"
             ) from error

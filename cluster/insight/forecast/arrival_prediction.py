@@ -76,7 +76,7 @@ class Arrivals:
         steps = [step for step in range(self.now - HOUR, self.now + 1) if self.came(lane, step)]
         return len(steps) >= NEAR and steps[-1] >= self.now - 1
 
-    def unlike(self) -> Iterator[tuple[str, tuple[int, int]]]:
+    def unusual_queues(self) -> Iterator[tuple[str, tuple[int, int]]]:
         """Yields (queue, (actual, expected)) for queues whose arrivals in the last hour differ
         greatly from the day before."""
         now, days = Counter[str](), [Counter[str]() for _ in range(3)]

@@ -27,7 +27,7 @@ from cluster.machine.state import State
 
 READ_S = 0.3  # CPU time for all schedules together; this thread competes with the event loop
 RUNS = 2  # completed runs read per schedule
-LOOKED_AT_MAX = 50  # recent runs searched to find them
+SCANNED_MAX = 50  # recent runs searched to find them
 LIVE_MAX = 1_000  # runs that are under way
 AFTER_MS = 10_000  # minimum time scanned after a run, to recognise unrelated jobs
 NEAR = 1 << BAND_BITS  # id distance within which other runs count as concurrent
@@ -140,7 +140,7 @@ def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
 
 
 def _completed(store: Store, name: str) -> Iterator[FinishedJob]:
-    for job_id in schedule_runs.run_ids(store.db, name, None, NO_END, LOOKED_AT_MAX):
+    for job_id in schedule_runs.run_ids(store.db, name, None, NO_END, SCANNED_MAX):
         run = store.find(job_id)
         if run is not None and run.status == "completed":
             yield run

@@ -7,7 +7,7 @@ from collections.abc import Set as AbstractSet
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.worker_pools import Viewer
-from cluster.machine.access.tenant_task_names import own_task, told
+from cluster.machine.access.tenant_task_names import display_name, own_task
 from cluster.machine.state import State
 
 LeftOut = tuple[str, str]  # queue, task or schedule, and its name
@@ -37,7 +37,7 @@ def require_known(
     for kind, name in sorted(without):
         is_known = name in {"schedule": tables.schedules, "queue": tables.queues}.get(kind, ())
         if not is_known and not any(leaves_out({(kind, name)}, lane) for lane in lanes):
-            shown = told(name).removeprefix(viewer.prefix)
+            shown = display_name(name).removeprefix(viewer.prefix)
             raise UnknownNameError(
                 f"the forecast cannot be made: no {kind} {shown} has had jobs lately, so there is "
                 f"nothing to leave out: check the name with `quorate {LISTS[kind]}`"

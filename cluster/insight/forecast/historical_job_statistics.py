@@ -64,7 +64,7 @@ class RunStatistics:
         """Yields the lanes with jobs that finished in the last two days."""
         yield from self._recent
 
-    def habit(self, queue: str, task: str) -> TaskStatistics:
+    def recent_statistics(self, queue: str, task: str) -> TaskStatistics:
         """Returns a lane's statistics for the last two days if it had ENOUGH runs, or else for
         recent weeks."""
         lane = queue, task

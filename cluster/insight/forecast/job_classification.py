@@ -23,7 +23,7 @@ from cluster.machine.jobs.keys.limit_key_table import Asks
 from cluster.machine.limits.table import MS_NS, Subject
 from cluster.machine.shared_value_types import PRIORITY_DEFAULT
 from cluster.machine.state import State
-from cluster.policy.dispatch import Facts, shut
+from cluster.policy.dispatch import Facts, blocking_gates
 
 ASSUMED_MS = 10_000.0  # run time assumed for a task that has never finished
 
@@ -80,7 +80,7 @@ class JobKinds:
     def _new(self, queue: str, task: str, priority: float, apart: Apart) -> Kind:
         tables, force = self._state.tables, self._force
         asks, wants, locks = apart
-        statistics = self._usual.habit(queue, task)
+        statistics = self._usual.recent_statistics(queue, task)
         if not statistics.runs_ms:
             self.unknown.setdefault(queue, set()).add(task)
             statistics = TaskStatistics((ASSUMED_MS,) * SAMPLES)
@@ -88,7 +88,7 @@ class JobKinds:
             self.few[queue, task] = statistics.ran
         pools = force.takers(queue, task, wants)
         is_paused = tables.controls.pauses(queue, task)
-        gate = next(shut(Facts(*is_paused, is_offered=bool(pools))), "")
+        gate = next(blocking_gates(Facts(*is_paused, is_offered=bool(pools))), "")
         own = [each for each in asks if each[0] not in self._crowds.rooms]
         limits = [
             (self._limit(each), each.cost)

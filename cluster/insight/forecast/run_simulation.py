@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, STRANGERS
 from cluster.insight.forecast.dependency_graph import TrackedRun
-from cluster.insight.forecast.model import Answer, Outlook, QueueProjection, run
+from cluster.insight.forecast.model import Answer, ModelInput, QueueProjection, run
 from cluster.insight.forecast.simulation_input import ForecastInput
 from cluster.insight.forecast.uncertainty_warnings import Uncertainties
 
@@ -211,7 +211,7 @@ class _SlotSearch:
     """Searches for the fewest additional slots that meet a goal, within a time limit. Simulations
     are cached across searches. `answer` is the result without additional slots."""
 
-    def __init__(self, outlook: Outlook) -> None:
+    def __init__(self, outlook: ModelInput) -> None:
         self._outlook = outlook
         self._known: defaultdict[int, dict[int, Answer]] = defaultdict(dict)
         self._end_s = time.thread_time() + SEARCH_S

@@ -21,7 +21,7 @@ from cluster.insight.forecast.exclusions import leaves_out
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart
-from cluster.insight.forecast.model import Lot, Outlook, Running
+from cluster.insight.forecast.model import JobCohort, ModelInput, Running
 from cluster.insight.forecast.worker_pools import Workforce
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
@@ -79,7 +79,7 @@ class ForecastInput(Struct):
     * `waiting`: the number of due jobs by queue.
     """
 
-    outlook: Outlook
+    outlook: ModelInput
     named: list[TrackedRun]
     knows_day: bool
     unlike: dict[str, tuple[int, int]]
@@ -124,7 +124,7 @@ class _Reader:
         self._keyed = keyed.jobs if matters else {}
         self._turns = tables.turns.by_job
         self._mix = JobMix()
-        self.lots: list[Lot] = []
+        self.lots: list[JobCohort] = []
         self.due: Counter[str] = Counter()
         self.later: dict[str, dict[float, int]] = {}
 
@@ -251,7 +251,7 @@ class _Reader:
             self._see_new(spec.lane, kind, new, due_ms)
             if part >= 0:
                 self.parts.all[part].jobs += jobs
-            self.lots.append(Lot(kind, jobs, due_ms, part))
+            self.lots.append(JobCohort(kind, jobs, due_ms, part))
             if moment > 0:
                 self._come(spec.lane, due_ms, jobs)
                 later = self.later.setdefault(spec.lane[0], {})
@@ -269,7 +269,7 @@ class _Reader:
             pool = self._force.of_worker.get(job.worker_id, -1)
             if pool >= 0 and busy[pool] >= self._force.pools[pool].slots:
                 # The scenario has fewer workers, so this job starts again.
-                self.lots.append(Lot(kind, 1, job.run_at_ms - self._now_ms, self._part(job)))
+                self.lots.append(JobCohort(kind, 1, job.run_at_ms - self._now_ms, self._part(job)))
             else:
                 found.append(self._run(job, kind, pool))
             busy[pool] += 1
@@ -318,7 +318,7 @@ class _Reader:
             step_ms = max(every_ms, self._moment_ms)
             while at_ms < self._horizon_ms:
                 jobs = max(round(step_ms / every_ms), 1)
-                self.lots.append(Lot(kind, jobs, at_ms))
+                self.lots.append(JobCohort(kind, jobs, at_ms))
                 self._come((spec.queue, spec.task), at_ms, jobs)
                 at_ms += step_ms
         arrivals = self._usual.arrivals
@@ -350,7 +350,7 @@ class _Reader:
 
     def _add_new(self, lane: Lane, jobs: int, due_ms: float) -> None:
         some = [*self._mix.draw(lane, jobs)] or [(self.kinds.usual(*lane), jobs)]
-        self.lots += [Lot(kind, count, due_ms) for kind, count in some]
+        self.lots += [JobCohort(kind, count, due_ms) for kind, count in some]
 
     def steady(self) -> set[str]:
         """Returns the queues with continuous recent arrivals that do not come from schedules."""
@@ -378,12 +378,12 @@ def build_input(
     running = reader.count()
     reader.expect()
     kinds, parts = reader.kinds, reader.parts
-    outlook = Outlook(
+    outlook = ModelInput(
         horizon_ms, kinds.all, force.pools, kinds.limits, reader.lots, running, parts.all,
         kinds.shares,
     )  # fmt: skip
     knows_day = usual.arrivals.knows_day
-    unlike = dict(usual.arrivals.unlike()) if knows_day else {}
+    unlike = dict(usual.arrivals.unusual_queues()) if knows_day else {}
     return ForecastInput(
         outlook, parts.named, knows_day, unlike, kinds.unknown, reader.later, parts.is_cut,
         set() if knows_day else reader.steady(), force.doubts_ms, kinds.few, reader.due,

@@ -14,7 +14,7 @@ from cluster.insight.scaling.recommendation_service import names_of
 from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants, has, suits
+from cluster.machine.workers.job_requirements import Wants, has, meets_requirements
 from cluster.machine.workers.remembered_pools import PastPools, PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
 
@@ -56,7 +56,7 @@ class WorkerGroup(NamedTuple):
 
     def takes(self, queue: str, task: str, wants: Wants | None) -> bool:
         is_asked = task in self.tasks and (queue in self.queues or "*" in self.queues)
-        return is_asked and (wants is None or suits(self.labels, wants))
+        return is_asked and (wants is None or meets_requirements(self.labels, wants))
 
     def places(self, wants: Wants) -> int:
         """Returns how many jobs with these resource needs fit on these workers at once."""

@@ -20,7 +20,7 @@ from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
-from .condition_language import OldestJobCondition, Thing, parse_condition, similar_names
+from .condition_language import NamedResource, OldestJobCondition, parse_condition, similar_names
 from .extract_operator_actions import CLUSTER, ActionCollector, OperatorAction
 from .recorded_log import RecordedLog, StartingState, Step, replay
 
@@ -43,7 +43,7 @@ class SubmitterCount(NamedTuple):
 class Arrivals:
     """Counts who submitted jobs to a queue or task in the last ten minutes of a replay."""
 
-    def __init__(self, state: State, about: Thing) -> None:
+    def __init__(self, state: State, about: NamedResource) -> None:
         self._state = state
         self._about = about
         self._next_id = state.next_job_id

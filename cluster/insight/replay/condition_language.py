@@ -35,14 +35,14 @@ COMPARED: dict[str, Callable[[float, float], bool]] = {
 # the others take a queue or a task
 KNOWN_OF = {"waiting": "queue", "oldest": "queue", "failed": "task"}
 UNLIMITED = float("inf")
-ALIKE_MAX = 5
+SUGGESTIONS_MAX = 5
 
 
 class ConditionError(ValueError):
     """A condition is invalid. The message is one line and shows the correct form."""
 
 
-class Thing(NamedTuple):
+class NamedResource(NamedTuple):
     """The resource that a condition or action concerns, such as a queue, task or schedule."""
 
     kind: str
@@ -56,7 +56,7 @@ class Thing(NamedTuple):
         return self.name == (spec.queue if self.kind == "queue" else spec.name)
 
 
-def similar_names(state: State, thing: Thing) -> list[str]:
+def similar_names(state: State, thing: NamedResource) -> list[str]:
     """Suggests existing names, most similar first. Returns none if `thing` exists."""
     tables = state.tables
     names = set({"queue": tables.queues, "schedule": tables.schedules}.get(thing.kind, ()))
@@ -65,15 +65,15 @@ def similar_names(state: State, thing: Thing) -> list[str]:
         names.update(tables.task_names, *(worker.spec.tasks for worker in workers))
     if thing.name in names:
         return []
-    close = get_close_matches(thing.name, names, ALIKE_MAX)
-    return [*close, *sorted(names - set(close))][:ALIKE_MAX]
+    close = get_close_matches(thing.name, names, SUGGESTIONS_MAX)
+    return [*close, *sorted(names - set(close))][:SUGGESTIONS_MAX]
 
 
 class Condition(Protocol):
     """A predicate on one state, evaluated repeatedly as the replay advances."""
 
     @property
-    def about(self) -> Thing: ...
+    def about(self) -> NamedResource: ...
 
     def holds(self, state: State) -> bool: ...
 
@@ -98,7 +98,7 @@ def parse_condition(text: str) -> Condition:
             f"{EXAMPLES}"
         )
     limit = _limit(text, value, is_time=word == "oldest")
-    about = _thing(name, KNOWN_OF.get(word, "queue"))
+    about = _parse_resource(name, KNOWN_OF.get(word, "queue"))
     if about.kind != KNOWN_OF.get(word, about.kind):
         raise ConditionError(
             f"in the --until condition {text!r}, {word} applies only to a {KNOWN_OF[word]}"
@@ -126,19 +126,23 @@ def _limit(text: str, value: str, *, is_time: bool) -> float:
     raise ConditionError(f"in the --until condition {text!r}, {value!r} is not {wanted}")
 
 
-def _thing(name: str, kind: str) -> Thing:
+def _parse_resource(name: str, kind: str) -> NamedResource:
     """Parses a name. A prefix, as in `task send` or `queue mail`, overrides the default kind."""
     first, _, rest = name.partition(" ")
-    return Thing(first, rest.strip()) if first in get_args(Kind) and rest else Thing(kind, name)
+    return (
+        NamedResource(first, rest.strip())
+        if first in get_args(Kind) and rest
+        else NamedResource(kind, name)
+    )
 
 
 def _switch(
     text: str, word: str, name: str, comparison: str | None, value: str | None
 ) -> BooleanCondition:
     if word == "paused" and comparison is None:
-        return BooleanCondition(_thing(name, "queue"), _is_paused)
+        return BooleanCondition(_parse_resource(name, "queue"), _is_paused)
     if word == "schedule" and comparison == "is" and value in SCHEDULE_STATES:
-        return BooleanCondition(Thing("schedule", name), SCHEDULE_STATES[value])
+        return BooleanCondition(NamedResource("schedule", name), SCHEDULE_STATES[value])
     raise ConditionError(
         f"the --until condition {text!r} is not valid: write paused({name}), schedule({name}) is "
         f"deleted or schedule({name}) is paused"
@@ -148,21 +152,21 @@ def _switch(
 class BooleanCondition(NamedTuple):
     """A boolean condition, such as a paused queue or a deleted schedule."""
 
-    about: Thing
-    is_so: Callable[[State, Thing], bool]
+    about: NamedResource
+    is_so: Callable[[State, NamedResource], bool]
 
     def holds(self, state: State) -> bool:
         return self.is_so(state, self.about)
 
 
-def _is_paused(state: State, about: Thing) -> bool:
+def _is_paused(state: State, about: NamedResource) -> bool:
     controls = state.tables.controls
     if about.kind == "task":
         return about.name in controls.paused_tasks
     return any(controls.pauses(about.name, ""))
 
 
-SCHEDULE_STATES: dict[str, Callable[[State, Thing], bool]] = {
+SCHEDULE_STATES: dict[str, Callable[[State, NamedResource], bool]] = {
     "deleted": lambda state, about: about.name not in state.tables.schedules,
     "paused": lambda state, about: (
         (row := state.tables.schedules.get(about.name)) is not None and row.paused
@@ -173,8 +177,8 @@ SCHEDULE_STATES: dict[str, Callable[[State, Thing], bool]] = {
 class CountCondition(NamedTuple):
     """A condition that compares a count from the state with a limit."""
 
-    about: Thing
-    read: Callable[[State, Thing], float]
+    about: NamedResource
+    read: Callable[[State, NamedResource], float]
     compare: Callable[[float, float], bool]
     limit: float
 
@@ -182,28 +186,28 @@ class CountCondition(NamedTuple):
         return self.compare(self.read(state, self.about), self.limit)
 
 
-def _waiting(state: State, about: Thing) -> float:
+def _waiting(state: State, about: NamedResource) -> float:
     return views.queue(state, about.name).ready
 
 
-def _running(state: State, about: Thing) -> float:
+def _running(state: State, about: NamedResource) -> float:
     if about.kind == "task":
         row = state.tables.task_names.get(about.name)
         return 0 if row is None else row.running
     return views.queue(state, about.name).running
 
 
-def _workers(state: State, about: Thing) -> float:
+def _workers(state: State, about: NamedResource) -> float:
     force = state.tables.workers.force
     return force.takers("", about.name) if about.kind == "task" else force.takers(about.name, "")
 
 
-def _concurrency(state: State, about: Thing) -> float:
+def _concurrency(state: State, about: NamedResource) -> float:
     kind: Kind = "task" if about.kind == "task" else "queue"
     return state.tables.limits.find(Subject(kind, about.name)).concurrency or UNLIMITED
 
 
-COUNTS: dict[str, Callable[[State, Thing], float]] = {
+COUNTS: dict[str, Callable[[State, NamedResource], float]] = {
     "waiting": _waiting,
     "running": _running,
     "workers": _workers,
@@ -214,7 +218,7 @@ COUNTS: dict[str, Callable[[State, Thing], float]] = {
 class OldestJobCondition:
     """The condition that a ready job in a queue has been due for longer than `limit_ms`."""
 
-    def __init__(self, about: Thing, limit_ms: int) -> None:
+    def __init__(self, about: NamedResource, limit_ms: int) -> None:
         self.about = about
         self._limit_ms = limit_ms
         self._job_id = 0
@@ -254,7 +258,7 @@ def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
 class DeadLetterCondition:
     """The condition that a task has more than `limit` dead letters."""
 
-    def __init__(self, about: Thing, limit: float) -> None:
+    def __init__(self, about: NamedResource, limit: float) -> None:
         self.about = about
         self._limit = limit
         self._mark: tuple[int, ...] = ()

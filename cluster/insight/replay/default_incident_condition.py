@@ -13,8 +13,8 @@ from .condition_language import ConditionError
 from .recorded_log import RecordedLog, replay
 
 LONG_MS = 10_000  # shorter waits are not a problem
-LOOK_MS = 5_000  # minimum time between samples, as each scans all jobs
-LOOKS = 60  # samples in a bounded range; in an open range the interval grows
+SAMPLE_INTERVAL_MS = 5_000  # minimum time between samples, as each scans all jobs
+SAMPLES = 60  # samples in a bounded range; in an open range the interval grows
 
 
 class _Worst:
@@ -66,7 +66,7 @@ def guess(record: RecordedLog, wanted: Range) -> str:
         else:
             worst.observe(state)
         end_ms = wanted.to_ms if wanted.to_ms < float("inf") else state.now_ms
-        next_ms = state.now_ms + max(LOOK_MS, (end_ms - began_ms) / LOOKS)
+        next_ms = state.now_ms + max(SAMPLE_INTERVAL_MS, (end_ms - began_ms) / SAMPLES)
     else:
         if worst is not None:
             worst.observe(state)

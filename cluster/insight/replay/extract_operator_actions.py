@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.machine import views
-from cluster.machine.access.tenant_task_names import own_task, told
+from cluster.machine.access.tenant_task_names import display_name, own_task
 from cluster.machine.audit.apply_and_audit import AUDITED
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import decode_command
@@ -26,13 +26,13 @@ from cluster.machine.undo.log import APART, Undo, UndoEntry
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
 from quorate.wire.parsing.app_release_label import RELEASE
 
-from .condition_language import Thing
+from .condition_language import NamedResource
 from .recorded_log import Step
 
 ACTS_MAX = 10_000
-SPECS_LOOKED_AT = 10_000
-KEYED_LOOKED_AT = 10_000  # the oldest jobs that have keys
-JOBS_LOOKED_AT = 20  # jobs sampled from a bulk command
+SPECS_SCANNED_MAX = 10_000
+KEYED_SCANNED_MAX = 10_000  # the oldest jobs that have keys
+JOBS_SCANNED_MAX = 20  # jobs sampled from a bulk command
 CAME = "register"  # a worker
 CHANGE = "change"
 CLUSTER = "the cluster"  # by itself: it removes lost workers, for instance
@@ -53,12 +53,12 @@ class OperatorAction(Struct, frozen=True):
     target: str
     before: Any
     after: Any
-    things: frozenset[Thing]
+    things: frozenset[NamedResource]
     deed: UndoEntry | None = None
 
-    def concerns(self, thing: Thing) -> bool:
+    def concerns(self, thing: NamedResource) -> bool:
         """Whether the action affects `thing`, directly or through a wildcard such as all queues."""
-        return thing in self.things or Thing(thing.kind, EVERY) in self.things
+        return thing in self.things or NamedResource(thing.kind, EVERY) in self.things
 
     @property
     def settings(self) -> set[tuple[str, str]]:
@@ -67,11 +67,13 @@ class OperatorAction(Struct, frozen=True):
             return set()
         old, new = (each if isinstance(each, dict) else {} for each in (self.before, self.after))
         return {
-            (self.target, name) for name in old | new if said(old.get(name)) != said(new.get(name))
+            (self.target, name)
+            for name in old | new
+            if none_if_empty(old.get(name)) != none_if_empty(new.get(name))
         }
 
 
-def said(value: Any) -> Any:
+def none_if_empty(value: Any) -> Any:
     """Normalises empty values, such as a rate of all zeros, to None."""
     is_nothing = not any(value) if isinstance(value, list) else not value
     return None if is_nothing else value
@@ -84,7 +86,7 @@ class _PendingCommand(Struct):
     is_signed: bool
     target: str
     before: Any
-    things: frozenset[Thing]
+    things: frozenset[NamedResource]
     deed: UndoEntry | None = None
 
 
@@ -168,8 +170,8 @@ class ActionCollector:
             "with": sorted({*spec.tasks} - {*last.tasks}),
             "without": sorted({*last.tasks} - {*spec.tasks}),
         }
-        things = {Thing("queue", name) for name in spec.queues}
-        things |= {Thing("task", name) for name in (*spec.tasks, *last.tasks)}
+        things = {NamedResource("queue", name) for name in spec.queues}
+        things |= {NamedResource("task", name) for name in (*spec.tasks, *last.tasks)}
         target, now_ms = f"worker {spec.name}", self._state.now_ms
         return OperatorAction(index, now_ms, CLUSTER, CAME, target, None, shown, frozenset(things))
 
@@ -181,7 +183,7 @@ class ActionCollector:
             self._parted.add(request)
         return is_known
 
-    def about(self, thing: Thing, limit: int) -> list[OperatorAction]:
+    def about(self, thing: NamedResource, limit: int) -> list[OperatorAction]:
         """Returns up to `limit` recent actions that affect `thing`, newest first, plus older
         setting changes that still apply, up to twice `limit` in all. The cluster's own removals of
         workers are capped so that they do not crowd out operators' actions."""
@@ -202,34 +204,40 @@ class ActionCollector:
         return found
 
 
-def _holders(state: State, thing: Thing) -> Iterator[Thing]:
+def _holders(state: State, thing: NamedResource) -> Iterator[NamedResource]:
     """Yields the queues, tasks, tenants and keys whose pauses and limits apply to `thing`'s
     jobs."""
-    for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
+    for spec in islice(state.tables.specs, SPECS_SCANNED_MAX):
         if thing.has(spec):
             tenant, dot, _ = spec.queue.partition(".")
-            yield from (Thing("queue", spec.queue), Thing("queue", EVERY))
-            yield Thing("tenant", tenant if dot else "default")
-            yield Thing("task", spec.name)
-            yield Thing("task", told(own_task((spec.queue, spec.name))))
+            yield from (NamedResource("queue", spec.queue), NamedResource("queue", EVERY))
+            yield NamedResource("tenant", tenant if dot else "default")
+            yield NamedResource("task", spec.name)
+            yield NamedResource("task", display_name(own_task((spec.queue, spec.name))))
     jobs = state.tables.jobs
-    for job_id, row in islice(state.tables.job_keys.jobs.items(), KEYED_LOOKED_AT):
+    for job_id, row in islice(state.tables.job_keys.jobs.items(), KEYED_SCANNED_MAX):
         job = jobs.find(job_id)
         if job is not None and thing.has(job.kind.spec):
             for key in row.keys.keys:
-                yield from (Thing("key", key.name), Thing("key", f"{key.name} {key.value}"))
+                yield from (
+                    NamedResource("key", key.name),
+                    NamedResource("key", f"{key.name} {key.value}"),
+                )
 
 
-def _templates(state: State, thing: Thing) -> Iterator[Thing]:
+def _templates(state: State, thing: NamedResource) -> Iterator[NamedResource]:
     """Yields the templates of `thing`'s jobs, with and without the tenant, which tags omit."""
-    for spec in islice(state.tables.specs, SPECS_LOOKED_AT):
+    for spec in islice(state.tables.specs, SPECS_SCANNED_MAX):
         if thing.has(spec):
             tenant, dot, _ = spec.queue.partition(".")
             for tag in spec.tags:
                 kind, _, version = tag.partition(":")
                 if kind == "template":
                     name = version.rpartition("@")[0]
-                    yield from (Thing(kind, name), Thing(kind, f"{tenant}{dot}{name}"))
+                    yield from (
+                        NamedResource(kind, name),
+                        NamedResource(kind, f"{tenant}{dot}{name}"),
+                    )
 
 
 def _of_trail(entry: Entry, index: int, seen: Iterable[_PendingCommand]) -> OperatorAction:
@@ -247,50 +255,52 @@ def _plain(shown: Any) -> Any:
     return msgspec.json.decode(msgspec.json.encode(shown))
 
 
-def _named(target: str) -> frozenset[Thing]:
+def _named(target: str) -> frozenset[NamedResource]:
     """Returns the resource that an audit target names: `limit of queue mail` gives queue `mail`."""
     kind, _, name = target.removeprefix("limit of ").partition(" ")
-    return frozenset({Thing(kind, name)})
+    return frozenset({NamedResource(kind, name)})
 
 
-def _shown(value: Any) -> frozenset[Thing]:
+def _shown(value: Any) -> frozenset[NamedResource]:
     """Returns the queue and task that an audited value, such as a schedule, names."""
     if not isinstance(value, dict):
         return frozenset()
     return frozenset(
-        Thing(kind, value[kind]) for kind in ("queue", "task") if isinstance(value.get(kind), str)
+        NamedResource(kind, value[kind])
+        for kind in ("queue", "task")
+        if isinstance(value.get(kind), str)
     )
 
 
-def _touched(state: State, command: Any) -> Iterator[Thing]:
+def _touched(state: State, command: Any) -> Iterator[NamedResource]:
     """Yields the queues and tasks of the jobs or the worker that a command names."""
     if (worker_id := getattr(command, "worker_id", None)) is not None:
         worker = views.worker(state, worker_id)
         if worker is not None:
-            yield from (Thing("queue", name) for name in worker.spec.queues)
-            yield from (Thing("task", name) for name in worker.spec.tasks)
+            yield from (NamedResource("queue", name) for name in worker.spec.queues)
+            yield from (NamedResource("task", name) for name in worker.spec.tasks)
     if isinstance(command, Undo):
         yield from _restored(state, command)
     job_ids = getattr(command, "job_ids", None) or [getattr(command, "job_id", 0)]
-    for job_id in job_ids[:JOBS_LOOKED_AT]:
+    for job_id in job_ids[:JOBS_SCANNED_MAX]:
         job = views.job(state, job_id)
         if job is not None:
-            yield Thing("queue", job.spec.queue)
-            yield Thing("task", job.spec.name)
+            yield NamedResource("queue", job.spec.queue)
+            yield NamedResource("task", job.spec.name)
 
 
-def _restored(state: State, command: Undo) -> Iterator[Thing]:
+def _restored(state: State, command: Undo) -> Iterator[NamedResource]:
     """Yields the queues, tasks and schedule that an undo command restores."""
     page = state.tables.undo_log.pages.get(command.undo_id, {}).get(command.page)
     if page is None or page.kind in APART:
         return
     if page.kind == "schedule":
         schedule = schedule_of(page.data)
-        yield Thing("schedule", schedule.id)
+        yield NamedResource("schedule", schedule.id)
         specs = [schedule.spec]
     else:
-        letters = islice(page.former().jobs(), JOBS_LOOKED_AT)
+        letters = islice(page.former().jobs(), JOBS_SCANNED_MAX)
         specs = [letter.job.kind.spec for letter in letters]
     for spec in specs:
-        yield Thing("queue", spec.queue)
-        yield Thing("task", spec.name)
+        yield NamedResource("queue", spec.queue)
+        yield NamedResource("task", spec.name)

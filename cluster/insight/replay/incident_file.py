@@ -19,7 +19,7 @@ from msgspec import Struct
 from cluster.backup import BackupError, Manifest
 from cluster.backup.log_archive import KeptLog, stamp_ms, utc
 from cluster.backup.manifest import STATE
-from cluster.backup.tar_format import PIECE_BYTES, measure, stream
+from cluster.backup.tar_format import CHUNK_BYTES, measure, stream
 from cluster.consensus import write_copy
 from cluster.consensus_settings import release
 from cluster.machine import snapshot
@@ -254,8 +254,8 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
                     continue
                 with (folder / Path(member.name).name).open("wb") as file:
                     part = _content(tar, member)
-                    while piece := part.read(PIECE_BYTES):
-                        file.write(piece)
+                    while chunk := part.read(CHUNK_BYTES):
+                        file.write(chunk)
     except (tarfile.TarError, EOFError, OSError, msgspec.MsgspecError) as error:
         raise BackupError(
             f"{path} is not a log recording from `quorate incident export`, or is damaged: {error}"

@@ -8,7 +8,7 @@ from typing import Any
 from cluster.backup.log_archive import utc
 from cluster.machine.limits.table import Rate, rate_text
 
-from .extract_operator_actions import CAME, OperatorAction, said
+from .extract_operator_actions import CAME, OperatorAction, none_if_empty
 
 PAST = {
     "backfill": "backfilled", "cancel": "cancelled", "change": "changed", "delete": "deleted",
@@ -62,7 +62,7 @@ def _changes(before: dict[str, Any], after: dict[str, Any]) -> Iterator[tuple[st
         old, new = before.get(name), after.get(name)
         if isinstance(old, dict) and isinstance(new, dict):
             yield from _changes(old, new)
-        elif said(old) != said(new) and name not in COUNTERS:
+        elif none_if_empty(old) != none_if_empty(new) and name not in COUNTERS:
             yield name, old, new
 
 
@@ -76,7 +76,7 @@ def _change(name: str, old: Any, new: Any, target: str) -> str:
 
 
 def _value(name: str, value: Any) -> str:
-    if said(value) is None and name in UNLIMITED:
+    if none_if_empty(value) is None and name in UNLIMITED:
         return "unlimited"
     if name == "rate" and isinstance(value, list):
         rate = Rate(*value)
@@ -85,5 +85,5 @@ def _value(name: str, value: Any) -> str:
         return utc(value) if value > 1 << 40 else f"{value / 1000:g} s"
     if isinstance(value, list) and all(isinstance(each, str) for each in value):
         value = ", ".join(value)
-    text = "nothing" if said(value) is None else str(value)
+    text = "nothing" if none_if_empty(value) is None else str(value)
     return text if len(text) <= CHARACTERS_MAX else text[: CHARACTERS_MAX - 3] + "..."

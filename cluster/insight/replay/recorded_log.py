@@ -17,7 +17,7 @@ from msgspec import Struct, structs
 
 from cluster.backup import BackupError
 from cluster.backup.archived_log_coverage import digest_of
-from cluster.backup.listing import Listed, folder_of, has_log, listed
+from cluster.backup.listing import ListedBackup, folder_of, has_log, listed
 from cluster.backup.log_archive import kept_entries, stamp_ms, utc
 from cluster.backup.object_store import fetched, fetched_log, is_address
 from cluster.backup.open_compressed_backup import open_bundle
@@ -212,19 +212,19 @@ def leading_to(record: RecordedLog, file: str, scratch: Path) -> RecordedLog:
     return record._replace(starts=sorted(starts, key=lambda start: start.index))
 
 
-def _of_backup(backup: Listed, scratch: Path) -> StartingState:
+def _of_backup(backup: ListedBackup, scratch: Path) -> StartingState:
     load = partial(_load_backup, backup, scratch)
     return StartingState(
         backup.index, backup.created_ms, load, partial(_digest_of_backup, backup, scratch)
     )
 
 
-def _load_backup(backup: Listed, scratch: Path) -> State:
+def _load_backup(backup: ListedBackup, scratch: Path) -> State:
     with open_bundle(fetched(backup.at, scratch)) as bundle:
         return load_state(bundle)[0]
 
 
-def _digest_of_backup(backup: Listed, scratch: Path) -> int:
+def _digest_of_backup(backup: ListedBackup, scratch: Path) -> int:
     return digest_of(backup, scratch)[1]
 
 

@@ -11,7 +11,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.soon_due_estimate import Kind
-from cluster.machine.workers.job_requirements import RESOURCE, Wants, has, suits
+from cluster.machine.workers.job_requirements import RESOURCE, Wants, has, meets_requirements
 from cluster.machine.workers.remembered_pools import PastPools, PoolKey, pool_of
 
 PORTION = 50  # workers processed between yields to the event loop
@@ -46,7 +46,7 @@ class Offer(NamedTuple):
 
     def takes(self, queue: str, wants: Wants | None) -> bool:
         is_served = queue in self.queues or ANY in self.queues
-        return is_served and (wants is None or suits(self.labels, wants))
+        return is_served and (wants is None or meets_requirements(self.labels, wants))
 
     def slots_for(self, wants: Wants | None) -> float:
         """Returns how many slots one such job effectively occupies, since its resource needs can

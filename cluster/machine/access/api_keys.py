@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from cluster.machine.access.role_types import Role
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, full_text
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
@@ -283,7 +283,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="key",
     level=SHARING,
     tables=(Openings, Keys),

@@ -15,8 +15,8 @@ from msgspec import Meta, Struct
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 
@@ -99,7 +99,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="payload key",
     level=SHARING,
     tables=(PayloadKeys,),

@@ -12,8 +12,8 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
 from cluster.machine.base.named_resources import NamedRows, forget_named
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
@@ -145,7 +145,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     yield from forget_named(SecretBindings)(state, tenant, effects)
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="secret",
     level=SHARING,
     later={ISOLATION: (SecretBindings, BindSecret)},

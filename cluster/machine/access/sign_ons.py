@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
 from cluster.machine.base.feature_levels import SHARING
-from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 from quorate.wire.sign_on import GRANTS_MAX
@@ -111,7 +111,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="sign-on",
     level=SHARING,
     tables=(SignOns,),

@@ -12,7 +12,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.effects import Effects
 from cluster.machine.limits.table import Subject
-from cluster.machine.nouns import NOUNS
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 
 FORGOTTEN_AT_ONCE = 500
@@ -21,8 +21,10 @@ FORGOTTEN_AT_ONCE = 500
 @reduces(DropTenant)
 def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Steps[Result]:
     tenant = command.tenant
-    for noun in NOUNS:
-        for count, _ in enumerate(noun.forget(state, tenant, effects) if noun.forget else ()):
+    for resource_type in RESOURCE_TYPES:
+        for count, _ in enumerate(
+            resource_type.forget(state, tenant, effects) if resource_type.forget else ()
+        ):
             if count % FORGOTTEN_AT_ONCE == 0:
                 yield
     effects.limits_changed.append(state.tables.limits.find(Subject("tenant", tenant)))

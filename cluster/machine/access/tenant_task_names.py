@@ -30,13 +30,13 @@ def task_owner(task: str) -> str:
     return tenant if separator else ""
 
 
-def told(task: str) -> str:
+def display_name(task: str) -> str:
     """Return a qualified task name for display, as `tenant.task`, like the name of a queue."""
     return task.replace(OF_TENANT, ".")
 
 
 def audited_name(state: State, task: str) -> str:
-    return told(task) if state.has_holds else task
+    return display_name(task) if state.has_holds else task
 
 
 def all_tasks(state: State, tenant: str) -> str:

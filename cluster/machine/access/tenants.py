@@ -12,8 +12,8 @@ from msgspec import Struct
 
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
-from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 
@@ -43,7 +43,7 @@ class Tenant(Struct, array_like=True, frozen=True, gc=False):
     bytes_max: Count = 0  # submitted bytes per minute
 
     @property
-    def says_nothing(self) -> bool:
+    def is_default(self) -> bool:
         return not any((self.jobs_max, self.schedules_max, self.submissions_max, self.bytes_max))
 
 
@@ -67,7 +67,7 @@ class Tenants(Rows[str, Tenant]):
         return self._rows.get(name) or Tenant(name)
 
     def put(self, row: Tenant) -> None:
-        if row.says_nothing:
+        if row.is_default:
             self._rows.pop(row.name, None)
         else:
             self._rows[row.name] = row
@@ -76,17 +76,17 @@ class Tenants(Rows[str, Tenant]):
         self._rows.pop(name, None)
 
     def check(self) -> None:
-        assert not any(row.says_nothing for row in self._rows.values()), "a tenant row has no quota"
+        assert not any(row.is_default for row in self._rows.values()), "a tenant row has no quota"
 
 
 @reduces(SetQuotas)
 def set_quotas(state: State, command: SetQuotas, effects: Effects) -> Result:
     table = state.tables.tenants
-    needs_row = not command.tenant.says_nothing or state.level < ISOLATION
+    needs_row = not command.tenant.is_default or state.level < ISOLATION
     if (
         needs_row
         and len(table) >= tenants_max(state)
-        and table.find(command.tenant.name).says_nothing
+        and table.find(command.tenant.name).is_default
     ):
         return Rejected.FULL
     table.put(command.tenant)
@@ -97,7 +97,7 @@ def _audit_view(state: State, command: SetQuotas | DropTenant) -> tuple[str, Any
     tables = state.tables
     if isinstance(command, SetQuotas):
         row = tables.tenants.find(command.tenant.name)
-        return f"tenant {row.name}", None if row.says_nothing else all_but_name(row)
+        return f"tenant {row.name}", None if row.is_default else all_but_name(row)
     keys = [row.id for row in tables.keys.rows() if row.tenant == command.tenant]
     payload_key = tables.payload_keys.find(command.tenant)
     is_encrypted = payload_key is not None and bool(payload_key.box)
@@ -110,7 +110,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="tenant",
     level=SHARING,
     tables=(Tenants,),

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from cluster.machine.alerts.table import escalations
 from cluster.machine.base.feature_levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named_resources import Name, NamedRows, forget_named
-from cluster.machine.base.noun import SEALED_GROWTH, Noun
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
@@ -101,7 +101,7 @@ def channels(state: State) -> Channels:
     return state.tables.channels
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="channel",
     level=SHARING,
     later={HOLDS: (NoteDelivery,)},

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import HOLDS, ISOLATION, SHARING
 from cluster.machine.base.named_resources import Name, NamedRows
-from cluster.machine.base.noun import Noun, all_but_name
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.jobs.storage.submit_commands import JobGroup
@@ -361,7 +361,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
             responses(state).discard(incident_id)
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="alert",
     level=SHARING,
     later={

@@ -12,14 +12,14 @@ from cluster.machine import commands as c
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
 from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import NULL, NoteAct, Signed
-from cluster.machine.base.noun import Look
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
+from cluster.machine.base.resource_type import AuditView
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result, Scheduled
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HOLDS, is_known
-from cluster.machine.jobs.noun import jobs_named
-from cluster.machine.nouns import NOUNS
+from cluster.machine.jobs.resource_type import jobs_named
+from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 
 SHOWN_BYTES_MAX = 4_096
@@ -28,8 +28,10 @@ _encode = msgspec.json.Encoder(order="deterministic").encode
 
 
 # For each audited command type: the name of its action, and the function that describes its target.
-AUDITED: dict[type, tuple[str, Look]] = {
-    each: (does, noun.look_at) for noun in NOUNS for each, does in noun.audited.items()
+AUDITED: dict[type, tuple[str, AuditView]] = {
+    each: (does, resource_type.audit_view_of)
+    for resource_type in RESOURCE_TYPES
+    for each, does in resource_type.audited.items()
 }
 
 

@@ -1,6 +1,6 @@
 """Support for simple named resources: a table of immutable rows with a put and a delete command.
 
-`tests/machine/a_new_noun.py` is a complete example.
+`tests/machine/example_resource_type.py` is a complete example.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.noun import Forget, Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import DeleteTenantRows, ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
@@ -90,16 +90,17 @@ class Delete(Struct, array_like=True, frozen=True, gc=False):
     expected_version: Count = 0
 
 
-def named_noun(
+def named_resource_type(
     name: str,
     level: int,
     table: type[NamedRows[Any]],
     put: type[Put[Any]],
     delete: type[Delete],
     **more: Any,
-) -> Noun:
+) -> ResourceType:
     """Declare a resource type that only a put and a delete command change, and register their
-    reducers. Its rows need `name`, `version` and `changed_ms`. `more` is passed on to `Noun`."""
+    reducers. Its rows need `name`, `version` and `changed_ms`. `more` is passed on to
+    `ResourceType`."""
 
     @reduces(put)
     def put_row(state: State, command: Put[Any], effects: Effects) -> Result:
@@ -125,7 +126,7 @@ def named_noun(
         state.forget_version(old.version)
         return DONE
 
-    return Noun(
+    return ResourceType(
         name=name,
         level=level,
         tables=(table,),
@@ -146,7 +147,7 @@ def named_refusals(
     }
 
 
-def forget_named(table: type[Any]) -> Forget:
+def forget_named(table: type[Any]) -> DeleteTenantRows:
     """Return a function that deletes a tenant's rows, which are those with the tenant's name
     prefix."""
 

@@ -14,7 +14,7 @@ NO_RUNS: list[tuple[int, int]] = []
 ALL_MADE: dict[int, Any] = {}
 
 
-class Together(Protocol[T_co]):
+class LazyRun(Protocol[T_co]):
     """A lazy run, whose entries are built only when `each` is called."""
 
     @property
@@ -32,10 +32,10 @@ class RunList(list[T], Generic[T]):
 
     # Most instances have no runs, so they share these empty defaults.
     runs: list[tuple[int, int]] = NO_RUNS
-    unmade: dict[int, Together[T]] = ALL_MADE  # by start index
+    unmade: dict[int, LazyRun[T]] = ALL_MADE  # by start index
 
     @staticmethod
-    def likeness(fact: Any) -> object:
+    def similarity_key(fact: Any) -> object:
         """Return the key by which neighbouring entries count as similar."""
         raise NotImplementedError
 
@@ -44,7 +44,7 @@ class RunList(list[T], Generic[T]):
         self.note_run(len(self), len(facts))
         self += facts
 
-    def add_lazy_run(self, first: T, count: int, together: Together[T]) -> None:
+    def add_lazy_run(self, first: T, count: int, together: LazyRun[T]) -> None:
         self.note_run(len(self), count)
         if self.unmade is ALL_MADE:
             self.unmade = {}
@@ -68,7 +68,7 @@ class RunList(list[T], Generic[T]):
         if at < len(self):
             yield super().__getitem__(slice(at, len(self))), 1
 
-    def pieces(self, at: int = 0) -> Iterator[tuple[list[T], Together[T] | None]]:
+    def pieces(self, at: int = 0) -> Iterator[tuple[list[T], LazyRun[T] | None]]:
         """Yield the list from index `at` on without materialising it: `(entries, None)` for
         ordinary entries, and `([], run)` for a lazy run."""
         for start, together in self.unmade.items():
@@ -97,7 +97,7 @@ class RunList(list[T], Generic[T]):
 
     def _merged(self) -> Iterator[tuple[T, int]]:
         for facts, times in self.parts():
-            for _, run in groupby(facts, key=self.likeness):
+            for _, run in groupby(facts, key=self.similarity_key):
                 first, *others = run
                 yield first, times + len(others)
 

@@ -47,7 +47,7 @@ from cluster.machine.jobs.links.job_end_watchers import (
     on_purge,
     on_revival,
 )
-from cluster.machine.jobs.links.priority_inheritance import hurry
+from cluster.machine.jobs.links.priority_inheritance import raise_priority
 from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
@@ -85,7 +85,7 @@ def call(state: State, job: Job, row: Function, move: Call, effects: Effects) ->
     tables.callers.add(job.id, called, Called(wait, is_own, undo))
     if not is_own:
         _adopt(state, job.id, called, effects)
-        hurry(state, [called], job.kind.spec.priority, effects)
+        raise_priority(state, [called], job.kind.spec.priority, effects)
     return 0
 
 

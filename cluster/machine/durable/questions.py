@@ -17,8 +17,8 @@ from msgspec.structs import replace
 from sortedcontainers import SortedDict, SortedList
 
 from cluster.machine.base.feature_levels import ISOLATION, RELAYS
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.schedule_timing_types import Count, Id, Ms
@@ -191,7 +191,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
             yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="question",
     level=RELAYS,
     tables=(Questions,),

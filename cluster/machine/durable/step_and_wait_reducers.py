@@ -33,12 +33,12 @@ from cluster.machine.durable.step_journal import (
     Close,
     Function,
     GiveBack,
+    JournalOperation,
     Leave,
     MailboxMove,
     Record,
     Renew,
     Save,
-    Says,
     Wait,
 )
 from cluster.machine.durable.steps_kept_on_retry import begin
@@ -172,7 +172,7 @@ def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[
 def _advance(
     state: State,
     worker_id: int,
-    move: Says,
+    move: JournalOperation,
     refused: Container[int],
     effects: Effects,
 ) -> Rejected | int:

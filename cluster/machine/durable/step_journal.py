@@ -236,7 +236,7 @@ class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
 
 
 MailboxMove = Reply | Publish | CloseMailbox | GiveBack
-Says = Save | Await | Leave | Close | Call | Renew | MailboxMove
+JournalOperation = Save | Await | Leave | Close | Call | Renew | MailboxMove
 
 
 class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):
@@ -253,4 +253,4 @@ class AdvanceFunctions(Struct, array_like=True, frozen=True, gc=False, tag=140):
     which worker holds the attempts."""
 
     worker_id: Id
-    moves: list[Says | Begin]
+    moves: list[JournalOperation | Begin]

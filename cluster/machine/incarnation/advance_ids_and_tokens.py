@@ -17,7 +17,7 @@ from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, Begi
 
 
 @reduces(BeginLife)
-def begin_life(state: State, command: BeginLife, effects: Effects) -> Result:
+def begin_incarnation(state: State, command: BeginLife, effects: Effects) -> Result:
     """Advance the counters once per restore. A repeat by the next leader changes nothing."""
     if state.awaits_life:
         _skip_numbers(state, command)
@@ -26,9 +26,9 @@ def begin_life(state: State, command: BeginLife, effects: Effects) -> Result:
 
 
 @reduces(BeginFencedLife)
-def begin_fenced_life(state: State, command: BeginFencedLife, effects: Effects) -> Result:
-    """Advance the counters like `begin_life`. Fencing tokens never decrease, whatever the command
-    says."""
+def begin_fenced_incarnation(state: State, command: BeginFencedLife, effects: Effects) -> Result:
+    """Advance the counters like `begin_incarnation`. Fencing tokens never decrease, whatever the
+    command says."""
     if state.awaits_life:
         _skip_numbers(state, command)
         state.attempts_from = max(state.attempts_from + 1, command.attempts_from)
@@ -41,7 +41,7 @@ def begin_fenced_life(state: State, command: BeginFencedLife, effects: Effects) 
 def begin_generation(state: State, command: BeginGeneration, effects: Effects) -> Result:
     """Advance the counters after a failover. A repeat by the next leader only skips further."""
     state.awaits_life = True
-    return begin_fenced_life(state, command, effects)
+    return begin_fenced_incarnation(state, command, effects)
 
 
 def _skip_numbers(state: State, command: BeginLife | BeginFencedLife) -> None:

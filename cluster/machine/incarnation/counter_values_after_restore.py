@@ -21,7 +21,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.machine.commands import BeginLife, Command, RaiseLevel
-from cluster.machine.feature_level_support import COMMAND_LEVELS, ISOLATION, Common, MemberLevels
+from cluster.machine.feature_level_support import (
+    COMMAND_LEVELS,
+    ISOLATION,
+    CommonLevels,
+    MemberLevels,
+)
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import (
     IDS_SKIPPED_MAX,
@@ -45,24 +50,24 @@ FAILOVER_ATTEMPTS, FAILOVER_TOKENS = 100, 10**6
 SKIPS_PER_RANK = 4  # A leader that fails at the wrong time makes the next one skip again.
 
 
-def await_life(state: State) -> None:
+def await_incarnation(state: State) -> None:
     """Mark a state as restored, so that its first leader starts a new incarnation."""
     state.level = max(state.level, COMMAND_LEVELS[BeginLife])
     state.awaits_life = True
 
 
 def opening(
-    state: State, life: str, members: Sequence[MemberLevels], clock_ms: int
+    state: State, incarnation: str, members: Sequence[MemberLevels], clock_ms: int
 ) -> list[Command]:
-    """Return the commands that a new leader proposes first. `life` is the incarnation's name in
-    hex. `clock_ms` is the leader's own clock, because replicated time may have run ahead and would
-    then be the same in every restore of a backup.
+    """Return the commands that a new leader proposes first. `incarnation` is the incarnation's name
+    in hex. `clock_ms` is the leader's own clock, because replicated time may have run ahead and
+    would then be the same in every restore of a backup.
 
     A new cluster also starts at the highest feature level that all its members support.
     """
     commands: list[Command] = []
     if state.awaits_life:
-        place = int(life, 16) % PLACES + 1
+        place = int(incarnation, 16) % PLACES + 1
         ids, counts = place * IDS_APART, place * COUNTS_APART
         if state.level >= ISOLATION:
             clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
@@ -71,7 +76,7 @@ def opening(
             commands.append(BeginFencedLife(ids, counts, attempts, tokens))
         else:
             commands.append(BeginLife(ids, counts))
-    common = Common.of(members)
+    common = CommonLevels.of(members)
     if common.is_new and common.willing > state.level:
         commands.append(RaiseLevel(common.willing))
     return commands

@@ -17,7 +17,7 @@ from cluster.machine.jobs.storage.rows import SpecRow
 from cluster.machine.limits.table import MS_NS, Limit, Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
-from cluster.machine.workers.job_requirements import Wants, suits
+from cluster.machine.workers.job_requirements import Wants, meets_requirements
 from cluster.schedule_timing_types import COUNT_MAX
 
 _name_of, _running_of = attrgetter("name"), attrgetter("running")
@@ -112,7 +112,10 @@ def key_demands(tables: Tables, asks: Asks) -> list[Demand]:
 def has_room(tables: Tables, worker_id: int, wants: Wants) -> bool:
     """Return whether the worker has the labels and free resources that a job requires."""
     labels = tables.workers[worker_id].spec.labels
-    return suits(labels, wants) and tables.job_keys.bookings.room(worker_id, labels, wants) > 0
+    return (
+        meets_requirements(labels, wants)
+        and tables.job_keys.reservations.room(worker_id, labels, wants) > 0
+    )
 
 
 class _Admission:

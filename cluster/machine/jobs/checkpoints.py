@@ -13,8 +13,8 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import same_length
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.jobs import lifecycle
@@ -141,4 +141,6 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
     return Settled(refused) if refused else NONE_REFUSED
 
 
-NOUN = Noun(name="checkpoint", level=SHARING, tables=(Checkpoints,), commands=(SaveCheckpoints,))
+RESOURCE_TYPE = ResourceType(
+    name="checkpoint", level=SHARING, tables=(Checkpoints,), commands=(SaveCheckpoints,)
+)

@@ -10,7 +10,7 @@ from cluster.machine.jobs.keys.limit_key_table import asks_of
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workers.requirement_checks import Places
+from cluster.machine.workers.requirement_checks import RequirementChecker
 
 if TYPE_CHECKING:
     from cluster.machine.views import JobView
@@ -48,7 +48,7 @@ def add_gate_facts(state: State, found: list[JobView], *, also_waiting: bool = F
     """Add side-table data to job views, and to ready jobs the gates that block them. With
     `also_waiting`, jobs in other states get their gates too."""
     kinds: dict[tuple[str, str], GateFacts] = {}
-    places: dict[tuple[str, str], Places] = {}
+    places: dict[tuple[str, str], RequirementChecker] = {}
     found_for: dict[tuple[str, str, Wants], tuple[str, bool]] = {}
     keyed, noted = state.tables.job_keys, state.tables.job_notes.by_job
     spending = state.tables.spending
@@ -80,7 +80,7 @@ def add_gate_facts(state: State, found: list[JobView], *, also_waiting: bool = F
                 place = (*kind, view.wants)
                 if place not in found_for:
                     if kind not in places:
-                        places[kind] = Places(state, *kind)
+                        places[kind] = RequirementChecker(state, *kind)
                     found_for[place] = places[kind].find(view.wants)
                 view.unmet, view.is_room = found_for[place]
                 view.is_offered = not view.unmet

@@ -22,7 +22,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import leave_cache
 from cluster.machine.jobs.links.priority_inheritance import (
     MOMENT_MS,
     PENDING,
-    hurry,
+    raise_priority,
     respec,
     waited_for,
     withdraw_ready_job,
@@ -95,7 +95,7 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
             run_at_ms = 0  # its wait belonged to the old payload
     respec(state, job, changed_spec(job.kind.spec, changes))
     if changes.priority is not None:
-        hurry(state, waited_for(state, job.id), changes.priority, effects)
+        raise_priority(state, waited_for(state, job.id), changes.priority, effects)
     if command.keys is not None or command.drops_keys:
         tables.job_keys.drop(job.id)
     if command.keys is not None:

@@ -18,7 +18,7 @@ from cluster.machine.jobs.job_changes import repay, run_at, version_of
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique
 from cluster.machine.jobs.links.priority_inheritance import (
     PENDING,
-    hurry,
+    raise_priority,
     respec,
     waited_for,
     withdraw_ready_job,
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 HELD_AT_ONCE, REMADE_AT_ONCE = 500, 200
 
 
-class Made(NamedTuple):
+class CurrentDefinition(NamedTuple):
     """The current definition of a pending job or dead letter. `version` is for `Remade.before`."""
 
     spec: JobSpec
@@ -50,7 +50,7 @@ class Made(NamedTuple):
     version: int
 
 
-def made(state: State, job_id: int) -> Made | None:
+def made(state: State, job_id: int) -> CurrentDefinition | None:
     """Return the definition of a pending job or dead letter, or None for any other job."""
     job, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
     if job is not None and job.state not in PENDING:
@@ -61,7 +61,7 @@ def made(state: State, job_id: int) -> Made | None:
     keys, wants = state.tables.job_keys.of(job_id), state.tables.job_keys.wants(job_id)
     unique_key = row.extra.unique_key if row.extra is not None else ""
     notes, version = state.tables.job_notes.of(job_id), version_of(state, row)
-    return Made(row.kind.spec, row.payload, keys, wants, notes, unique_key, version)
+    return CurrentDefinition(row.kind.spec, row.payload, keys, wants, notes, unique_key, version)
 
 
 def spec_of(state: State, job_id: int) -> JobSpec | None:
@@ -131,7 +131,7 @@ def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Reje
         run_at(state, own, 0)
     respec(state, own, spec)
     if spec.priority != old.priority:
-        hurry(state, waited_for(state, own.id), spec.priority, effects)
+        raise_priority(state, waited_for(state, own.id), spec.priority, effects)
     _give_needs(state, each)
     return None
 

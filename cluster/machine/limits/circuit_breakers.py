@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import all_tasks, audited_name, own_task
 from cluster.machine.base.feature_levels import ISOLATION, SHARING
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, full_text
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 BREAKERS_MAX, BREAKERS_SHARE = 100_000, 1_000
 PROBE_MS = 30_000  # the default pause between probes
-PUT_OFF_MS = 1_000  # added to the pause, so that a different job is the next probe
+DEFER_MS = 1_000  # added to the pause, so that a different job is the next probe
 
 
 class Breaker(Struct, array_like=True, frozen=True, gc=False):
@@ -196,7 +196,7 @@ def deferred_until_ms(state: State, job: Job) -> int:
     """Return the time at which a job that an open breaker held back is due again."""
     opened = [state.tables.breakers.open.get(each) for each, _ in _watched(state.tables, job)]
     pauses = [row.probe_ms for row in opened if row is not None]
-    return state.now_ms + max(pauses, default=0) + PUT_OFF_MS
+    return state.now_ms + max(pauses, default=0) + DEFER_MS
 
 
 def succeed(state: State, job: Job) -> None:
@@ -268,7 +268,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="breaker",
     level=SHARING,
     tables=(Breakers,),

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import SHARING
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.limits.table import (
     DEBT_MAX_NS,
     LATENESS_MS,
@@ -140,9 +140,9 @@ class Starts:
         """Record `units` starts. Returns whether they were late enough that the next start may come
         much sooner than one interval from now."""
         before = self._debts.get(subject)
-        booked = self._owe(subject, rate, units, now_ns)
+        reserved = self._owe(subject, rate, units, now_ns)
         if self.makes_up and rate.is_single:
-            booked = self._debts[subject] = booked.after(before, rate, units, now_ns)
+            reserved = self._debts[subject] = reserved.after(before, rate, units, now_ns)
         self._debts.move_to_end(subject)
         for _ in range(2):
             first, debt = next(iter(self._debts.items()))
@@ -150,10 +150,10 @@ class Starts:
                 self._debts.move_to_end(first)
             else:
                 del self._debts[first]
-        if not booked.early_ns:
+        if not reserved.early_ns:
             return False
         expected_ns = now_ns + units * rate.interval_ns
-        return expected_ns - booked.next_ns(rate) > LATENESS_MS * MS_NS
+        return expected_ns - reserved.next_ns(rate) > LATENESS_MS * MS_NS
 
     def _owe(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> Debt:
         before = self._debts.get(subject)
@@ -189,4 +189,4 @@ class Starts:
         assert all(debt.free_ns > 0 for debt in self._debts.values()), "a rate limiter has no time"
 
 
-NOUN = Noun(name="start", level=SHARING, tables=(Starts,))
+RESOURCE_TYPE = ResourceType(name="start", level=SHARING, tables=(Starts,))

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import OF_TENANT, all_tasks, audited_name, task_owner
 from cluster.machine.base.feature_levels import BILLS, ISOLATION, SHARING
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -146,7 +146,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         return Subject(self.kind, self.name, self.value)
 
     @property
-    def says_nothing(self) -> bool:
+    def is_default(self) -> bool:
         options = (self.concurrency, self.rate.count, self.weight, self.fair_by, self.paused_ms)
         order = (self.aging_ms, self.by_deadline, self.sticky_by)
         return not (any(options) or self.breaker or any(order))
@@ -277,13 +277,13 @@ class Limits(Rows[Subject, Limit]):
         self.usage.add(row.subject.owner, len(self._rows) - before)
         if row.is_tenant_task_limit:
             self.own_tasks.pop(row.name, None)
-            if not row.says_nothing:
+            if not row.is_default:
                 self.own_tasks[row.name] = row
         self._filled_in.pop(row.subject, None)
         if row.kind == "key" and not row.value:
             self._filled_in.clear()
             self._each.pop(row.name, None)
-            if not row.says_nothing:
+            if not row.is_default:
                 self._each[row.name] = row
         if row.kind == "key" and len(self._rows) != before:
             self.keys[row.name] += len(self._rows) - before
@@ -302,7 +302,7 @@ class Limits(Rows[Subject, Limit]):
 
     def _put(self, row: Limit) -> None:
         named = self._named().get(row.kind)
-        if row.says_nothing:
+        if row.is_default:
             self._rows.pop(row.subject, None)
             if named is not None:
                 named.pop(row.name, None)
@@ -315,7 +315,7 @@ class Limits(Rows[Subject, Limit]):
         return {"queue": self.queues, "task": self.tasks, "tenant": self.tenants}
 
     def check(self) -> None:
-        assert not any(row.says_nothing for row in self._rows.values()), "an empty limit"
+        assert not any(row.is_default for row in self._rows.values()), "an empty limit"
         assert self.breakers == sum(row.breaker > 0 for row in self._rows.values()), "breakers"
         assert self.odd_keys == sum(row.has_key_rate_or_pause for row in self._rows.values()), (
             "odd keys"
@@ -340,7 +340,7 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     # A tenant cannot keep an admin from setting its quotas by filling the table itself.
     is_quota = command.kind == "tenant" and state.level >= ISOLATION
     if (
-        old.says_nothing
+        old.is_default
         and not is_quota
         and not table.usage.has_room(
             state, old.subject.owner, 1, limit=LIMITS_MAX, share=LIMITS_SHARE
@@ -366,7 +366,7 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     )  # fmt: skip
     table.put(row)
     counted = row.name in state.tables.tenants_running
-    if row.kind == "tenant" or (row.is_tenant_task_limit and counted == row.says_nothing):
+    if row.kind == "tenant" or (row.is_tenant_task_limit and counted == row.is_default):
         state.tables.count_tenants()
     effects.limits_changed.append(row)
     return DONE
@@ -381,7 +381,7 @@ def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
     if state.level >= BILLS:
         shown |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
     name = audited_name(state, " ".join(subject).strip())
-    return f"limit of {name}", None if row.says_nothing else shown
+    return f"limit of {name}", None if row.is_default else shown
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
@@ -398,7 +398,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
             yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="limit",
     level=SHARING,
     tables=(Limits,),

@@ -19,7 +19,7 @@ from cluster.machine.mailboxes.delivery import (
     mailbox_of,
     open_mailbox,
 )
-from cluster.machine.mailboxes.noun import SendMessage
+from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import Message
 from cluster.machine.state import NO_JOBS, State
 

@@ -27,7 +27,7 @@ class ScheduleLinks(Struct, array_like=True, frozen=True, gc=False):
     needs: Needs | None = None
 
     @property
-    def says_nothing(self) -> bool:
+    def is_default(self) -> bool:
         return self.on_success is None and self.on_failure is None and self.needs is None
 
 
@@ -43,14 +43,14 @@ class ScheduleLinkTable(Rows[str, ScheduleLinks]):
         return self._rows.get(schedule_id) or ScheduleLinks(schedule_id)
 
     def put(self, row: ScheduleLinks) -> None:
-        if row.says_nothing:
+        if row.is_default:
             self._rows.pop(row.schedule_id, None)
         else:
             self._rows[row.schedule_id] = row
 
     def check(self) -> None:
         for row in self._rows.values():
-            assert not row.says_nothing, f"schedule {row.schedule_id} has an empty row of links"
+            assert not row.is_default, f"schedule {row.schedule_id} has an empty row of links"
 
 
 class ScheduleWorkflow(Struct, array_like=True, frozen=True, gc=False):

@@ -26,7 +26,7 @@ from cluster.machine.splits import (
 from cluster.machine.state import State
 
 
-def strangers(state: State, tenants: Iterable[str]) -> list[str]:
+def ineligible_tenants(state: State, tenants: Iterable[str]) -> list[str]:
     """Return the tenants that have no API key or live in another cell."""
     own, known = cells.own_cell(state), state.tables.keys.tenants
     return [each for each in tenants if each not in known or cells.cell_of(state, each) != own]
@@ -39,7 +39,7 @@ def begin_split(state: State, command: BeginSplit, effects: Effects) -> Result:
     if (row := table.current) is not None:
         is_repeat = (row.cell, row.tenants, row.members) == (command.cell, tenants, members)
         return DONE if is_repeat and row.stage != "cancelling" else Rejected.CONFLICT
-    if strangers(state, tenants) or command.cell in (cells.HOME, cells.own_cell(state)):
+    if ineligible_tenants(state, tenants) or command.cell in (cells.HOME, cells.own_cell(state)):
         return Rejected.NOT_READY
     table.put(Split(table.next_number, command.cell, tenants, members, state.first_own_id))
     effects.cells_changed = True
@@ -86,14 +86,14 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
     if cell is None or not cell.urls or cell.parent != cells.own_cell(state):
         return Rejected.NOT_READY
     has_room = cells.first_id(cell.number) > max(state.next_job_id, state.next_worker_id)
-    if not has_room or row.life != state.first_own_id or strangers(state, row.tenants):
+    if not has_room or row.life != state.first_own_id or ineligible_tenants(state, row.tenants):
         return Rejected.NOT_READY
     if (yield from find_crossings(state, row.tenants)):
         return Rejected.IN_USE
     splits(state).put(replace(row, stage="founding", cut_ms=max(state.now_ms, 1)))
     for tenant in row.tenants:
         cells.move_tenant(state, tenant, row.cell, effects)
-    _begin_anew(state, effects)
+    _restart_derived_state(state, effects)
     if state.own_folder() in command.folders:
         state.is_split_off = True
     else:
@@ -112,12 +112,12 @@ def drop_moved(state: State, command: DropMoved, effects: Effects) -> Steps[Resu
         return Rejected.NOT_READY
     tenants, now_ms = tuple(sorted({*command.tenants})), max(state.now_ms, 1)
     table.put(Split(table.next_number, "", tenants, stage="done", cut_ms=now_ms))
-    _begin_anew(state, effects)
+    _restart_derived_state(state, effects)
     yield from remove_tenants(state, tenants)
     return DONE
 
 
-def _begin_anew(state: State, effects: Effects) -> None:
+def _restart_derived_state(state: State, effects: Effects) -> None:
     """Refuse the batches in flight, as after a correction of time. Every node then rebuilds its
     projections, and the leader restarts its duties. That replaces the effects of this batch's
     timers, which may name jobs that are removed."""

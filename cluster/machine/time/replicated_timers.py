@@ -28,9 +28,9 @@ OVERDUE_GRACE_MS = 5_000
 TAKEN_AT_ONCE = 5_000
 SPAN_BITS = 10  # a span is 1,024 ms
 
-Moments = dict[tuple[int, int], list[Sequence[Any]]]  # members, by due time and kind
-Due = dict[int, Moments]  # grouped by span, so that each sort is small
-NO_MOMENTS: Moments = {}
+TimersByTime = dict[tuple[int, int], list[Sequence[Any]]]  # members, by due time and kind
+Due = dict[int, TimersByTime]  # grouped by span, so that each sort is small
+NO_TIMERS_BY_TIME: TimersByTime = {}
 SHARED_BY_MAX = 1_000  # jobs per shared timer; ids stay in it until no job waits
 
 
@@ -150,7 +150,7 @@ class Timers:
         """Remove and return all due timers, for `in_order`. It yields, because there may be a
         million."""
         due: Due = {}
-        number, span = -1, NO_MOMENTS
+        number, span = -1, NO_TIMERS_BY_TIME
         timers = yield from self.wheel.advance_in_steps(now_ms)
         for count, timer in enumerate(timers, 1):
             due_ms, group = timer.due_ms, timer.payload

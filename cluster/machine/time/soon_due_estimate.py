@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 PORTION = 500  # timers between yields
-LOOKED_AT = 10  # members of a timer to inspect for one that still waits
+SCANNED_MAX = 10  # members of a timer to inspect for one that still waits
 SPAN_MS = 5_000  # the width of the time buckets in which jobs are counted
 
 
@@ -32,13 +32,13 @@ class Kind(NamedTuple):
         return cls(*lane) if row is None else cls(*lane, row.asks, row.wants)
 
 
-Coming = Counter[tuple[Kind, int]]  # job counts by kind and start of the time bucket
+DueCounts = Counter[tuple[Kind, int]]  # job counts by kind and start of the time bucket
 
 
-def coming(state: State, until_ms: int) -> Steps[Coming]:
+def coming(state: State, until_ms: int) -> Steps[DueCounts]:
     """Count the jobs that will be due by `until_ms`. The count is approximate: the state may change
     at a yield, and jobs that share a timer are assumed to be like the first of them."""
-    found = Coming()
+    found = DueCounts()
     for timers in state.timers.wheel.near(until_ms):
         for count, timer in enumerate(timers, 1):
             if not count % PORTION:
@@ -60,7 +60,7 @@ def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind
         for entry in tables.jobs.due_in_bulk(group.members):
             yield Kind.of(entry.kind.lane, tables.job_keys.jobs.get(entry.id)), entry.live
     elif group.kind == DUE:
-        some = cast(Sequence[int], group.members)[:LOOKED_AT]
+        some = cast(Sequence[int], group.members)[:SCANNED_MAX]
         first = next(iter(tables.jobs.rows_of(some)), None)
         if first is not None:
             yield Kind.of(first.kind.lane, tables.job_keys.jobs.get(first.id)), group.live

@@ -51,7 +51,7 @@ def set_back(state: State, to_ms: int) -> None:
     state.leaps = with_leap(leaps, since_ms, to_ms) if to_ms - since_ms >= LEAP_MS else leaps
     state.now_ms = to_ms
     state.setbacks += 1
-    timers = Rearmed(state)
+    timers = TimerWheelBuilder(state)
     if state.level >= RELAYS:
         _set_links_back(state, shift)
     for entry in state.tables.jobs.entries():
@@ -66,21 +66,21 @@ def set_back(state: State, to_ms: int) -> None:
     timers.arm()
 
 
-class Fate(NamedTuple):
+class DueTimeCorrection(NamedTuple):
     """How setting time back affects a job's due time."""
 
     waits_again: bool  # it became due only because time jumped
     moves: bool  # its due time moves back, which keeps the remaining delay
 
 
-def judge(entry: JobEntry, shift: Shift) -> Fate:
+def judge(entry: JobEntry, shift: Shift) -> DueTimeCorrection:
     if entry.state == lifecycle.RUNNING or entry.run_at_ms <= shift.to_ms:
-        return Fate(False, False)
+        return DueTimeCorrection(False, False)
     decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
     if entry.state == lifecycle.READY:
-        return Fate(not decided_at_wrong_time, False)
+        return DueTimeCorrection(not decided_at_wrong_time, False)
     keeps = entry.state == lifecycle.SCHEDULED and is_named(entry.run_at_ms)
-    return Fate(False, decided_at_wrong_time and not keeps)
+    return DueTimeCorrection(False, decided_at_wrong_time and not keeps)
 
 
 def _decided_ms(entry: JobEntry, shift: Shift) -> int:
@@ -144,7 +144,7 @@ def _set_others_back(state: State, shift: Shift) -> None:
         unique.expires_ms = shift.due(unique.expires_ms, shift.from_ms)
 
 
-class Rearmed:
+class TimerWheelBuilder:
     """Recreates all timers in a new wheel after time was set back.
 
     Pass it every corrected row and schedule, then call `arm`. Jobs with the same due time share a

@@ -39,7 +39,7 @@ SKIPPED = "dependency"
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class Former(Struct, array_like=True, gc=False):
+class BeforeImage(Struct, array_like=True, gc=False):
     """The before-image of some jobs, which are stored in the format of dead letters.
 
     * `letters`: the jobs. For jobs that were live, `finished_ms` is when the image was taken.
@@ -78,12 +78,12 @@ class Former(Struct, array_like=True, gc=False):
         fields = msgspec.structs.astuple(self)
         return encode_with_values(fields if self.called else fields[: -1 if self.spent else -2])
 
-    def only(self, job_ids: Collection[int]) -> Former:
+    def only(self, job_ids: Collection[int]) -> BeforeImage:
         """Return a copy that lists only these jobs."""
         letters = [letter for letter in self.jobs() if letter.job.id in job_ids]
         return msgspec.structs.replace(self, letters=columns_of(letters))
 
-    def without_queues(self, prefix: str | tuple[str, ...]) -> Former:
+    def without_queues(self, prefix: str | tuple[str, ...]) -> BeforeImage:
         """A copy that holds nothing of the jobs in queues with this prefix."""
         letters = [e for e in self.jobs() if not e.job.kind.spec.queue.startswith(prefix)]
         kept = {letter.job.id for letter in letters}
@@ -91,7 +91,7 @@ class Former(Struct, array_like=True, gc=False):
         def covers_any(row: Dependents | Callbacks) -> bool:
             return not kept.isdisjoint(range(row.first, row.first + row.count))
 
-        return Former(
+        return BeforeImage(
             columns_of(letters),
             needs={i: each for i, each in self.needs.items() if i in kept},
             waits=[row for row in self.waits if covers_any(row)],
@@ -106,7 +106,7 @@ class Former(Struct, array_like=True, gc=False):
         )
 
 
-decode_before_image = msgspec.msgpack.Decoder(Former).decode
+decode_before_image = msgspec.msgpack.Decoder(BeforeImage).decode
 
 
 class _Jobs(Struct, array_like=True, gc=False):
@@ -118,23 +118,23 @@ class _Letters(Struct, array_like=True, gc=False):
     jobs: _Jobs
 
 
-class _FormerHead(Struct, array_like=True, gc=False):
-    """The first field of `Former`, for decoding only the job ids and specs."""
+class _BeforeImageHead(Struct, array_like=True, gc=False):
+    """The first field of `BeforeImage`, for decoding only the job ids and specs."""
 
     letters: _Letters
 
 
-_decode_head = msgspec.msgpack.Decoder(_FormerHead).decode
+_decode_head = msgspec.msgpack.Decoder(_BeforeImageHead).decode
 _decode_specs = msgspec.msgpack.Decoder(list[JobSpec]).decode
 
 
 def ids_in(data: bytes) -> list[int]:
-    """Return the job ids in an encoded `Former` without decoding the jobs."""
+    """Return the job ids in an encoded `BeforeImage` without decoding the jobs."""
     return _decode_head(data).letters.jobs.ids
 
 
 def queues_in(data: bytes) -> set[str]:
-    """The queues of the jobs in an encoded `Former`. This is much cheaper than decoding it."""
+    """The queues of the jobs in an encoded `BeforeImage`. This is much cheaper than decoding it."""
     return {spec.queue for spec in _decode_specs(_decode_head(data).letters.specs)}
 
 
@@ -150,11 +150,11 @@ def mark(job: Job) -> int:
 
 def before_image_of(
     state: State, letters: Sequence[DeadJob], waits: Sequence[Dependents] = ()
-) -> Former:
+) -> BeforeImage:
     """Take the before-image of these jobs. `waits` supplies dependency rows that have already left
     the state."""
     tables = state.tables
-    found = Former(columns_of(letters), {}, [*waits], [], {}, [], [], [], {})
+    found = BeforeImage(columns_of(letters), {}, [*waits], [], {}, [], [], [], {})
     own = {letter.job.id for letter in letters}
     if have_side_data(tables, own):
         _add_needs(state, letters, found)
@@ -174,7 +174,7 @@ def before_image_of(
     return found
 
 
-def _add_needs(state: State, letters: Sequence[DeadJob], found: Former) -> None:
+def _add_needs(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> None:
     tables = state.tables
     for letter in letters:
         job_id = letter.job.id
@@ -185,7 +185,7 @@ def _add_needs(state: State, letters: Sequence[DeadJob], found: Former) -> None:
             found.needs[job_id] = Needs(locks, row.keys if row is not None else None, notes)
 
 
-def _add_links(state: State, letters: Sequence[DeadJob], found: Former) -> None:
+def _add_links(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> None:
     tables = state.tables
     waits = {row.first: row for row in found.waits}
     callbacks: dict[int, Callbacks] = {}

@@ -31,11 +31,11 @@ class _ScheduleHead(msgspec.Struct, array_like=True, gc=False):
     spec: JobSpec
 
 
-class _FormerScheduleHead(msgspec.Struct, array_like=True, gc=False):
+class _ScheduleBeforeImageHead(msgspec.Struct, array_like=True, gc=False):
     entry: _ScheduleHead
 
 
-_decode_schedule = msgspec.msgpack.Decoder(_FormerScheduleHead).decode
+_decode_schedule = msgspec.msgpack.Decoder(_ScheduleBeforeImageHead).decode
 
 
 def forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:

@@ -22,7 +22,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters.table import letter_weight
 from cluster.machine.undo.before_image import (
     SKIPPED,
-    Former,
+    BeforeImage,
     before_image_of,
     decode_before_image,
     ids_in,
@@ -130,7 +130,7 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
             return self.tried, 0, -self.first
         return self.tried, 1, self.first
 
-    def former(self) -> Former:
+    def former(self) -> BeforeImage:
         return decode_before_image(self.data)
 
     def named(self) -> list[int]:
@@ -235,7 +235,7 @@ class UndoLog:
             if not self._gives_up(state, former):
                 self.write(kind, former, ran)
 
-    def _gives_up(self, state: State, former: Former) -> bool:
+    def _gives_up(self, state: State, former: BeforeImage) -> bool:
         """Counts these jobs as lost if their steps alone cannot fit. Encoding them first would read
         gigabytes from disk when thousands of functions are cancelled."""
         entry = self.entries.get(self.writes_to)
@@ -257,11 +257,11 @@ class UndoLog:
         dead = state.tables.dead
         return [dead[job_id] for job_id in dict.fromkeys(job_ids) if job_id in dead]
 
-    def before_replay(self, state: State, job_ids: Iterable[int]) -> Former | None:
+    def before_replay(self, state: State, job_ids: Iterable[int]) -> BeforeImage | None:
         letters = self.letters(state, job_ids)
         return before_image_of(state, letters) if letters else None
 
-    def keep_replayed(self, state: State, former: Former) -> None:
+    def keep_replayed(self, state: State, former: BeforeImage) -> None:
         """Record the before-images of those dead letters that were actually replayed."""
         rows = state.tables.jobs.rows_of(former.letters.jobs.ids)
         if rows:
@@ -270,7 +270,7 @@ class UndoLog:
             if not self._gives_up(state, former):
                 self.write("replayed", former)
 
-    def write(self, kind: Kind, former: Former, ran: tuple[int, ...] = ()) -> None:
+    def write(self, kind: Kind, former: BeforeImage, ran: tuple[int, ...] = ()) -> None:
         ids = former.letters.jobs.ids
         self.write_page(UndoPage(0, 0, kind, len(ids), former.encoded(), ran, min(ids)))
 
@@ -371,7 +371,7 @@ class UndoLog:
         """Put back a page that was taken but could not be applied."""
         self._put(page)
 
-    def put_back(self, page: UndoPage, former: Former, left: set[int]) -> None:
+    def put_back(self, page: UndoPage, former: BeforeImage, left: set[int]) -> None:
         """Put back the part of a page whose jobs, `left`, cannot be restored yet."""
         ran = tuple(job_id for job_id in page.ran if job_id in left)
         data, tried = former.only(left).encoded(), self.entries[page.undo_id].undone

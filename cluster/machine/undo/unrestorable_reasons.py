@@ -14,7 +14,7 @@ from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.time.timestamp_shift import is_named
-from cluster.machine.undo.before_image import Former, mark
+from cluster.machine.undo.before_image import BeforeImage, mark
 from cluster.machine.undo.workflow_reattachment import can_rejoin, have_begun, undos_of
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
 class SideData(NamedTuple):
     """The working data for undoing one page: its side-table data, indexed by job id."""
 
-    former: Former
+    former: BeforeImage
     completed: frozenset[int]
     called: frozenset[int]
     since_ms: int | None  # when the cancellation began, if a cancellation is being undone
@@ -49,7 +49,7 @@ class SideData(NamedTuple):
 
     @classmethod
     def of(
-        cls, state: State, page: UndoPage, before_image: Former, completed: list[int]
+        cls, state: State, page: UndoPage, before_image: BeforeImage, completed: list[int]
     ) -> SideData:
         is_cancellation = page.kind == "cancelled" and state.level >= BILLS
         since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_cancellation else None

@@ -78,7 +78,7 @@ def has(labels: Mapping[str, str], resource: str) -> int:
     return amount_of(labels.get(RESOURCE + resource, ""))
 
 
-def suits(labels: Mapping[str, str], wants: Wants) -> bool:
+def meets_requirements(labels: Mapping[str, str], wants: Wants) -> bool:
     """Return whether an idle worker with these labels meets the requirements."""
     return (
         all(labels.get(name) == value for name, value in wants.requires)
@@ -93,12 +93,12 @@ def covers(more: Amounts, less: Amounts) -> bool:
     return all(most >= least for (_, most), (_, least) in zip(more, less, strict=True))
 
 
-def pleases(labels: Mapping[str, str], wants: Wants) -> int:
+def preferences_met(labels: Mapping[str, str], wants: Wants) -> int:
     """How many of the job's preferences a worker with these labels meets."""
     return sum(labels.get(name) == value for name, value in wants.prefers)
 
 
-class Bookings:
+class ResourceReservations:
     """The resources that running jobs have reserved on each worker."""
 
     def __init__(self) -> None:
@@ -109,7 +109,7 @@ class Bookings:
     def taken(self, worker_id: int, name: str) -> int:
         return self._taken.get((worker_id, name), 0)
 
-    def book(self, worker_id: int, wants: Wants, sign: int) -> None:
+    def reserve(self, worker_id: int, wants: Wants, sign: int) -> None:
         if self.freed is not None and sign < 0 and wants.resources:
             self.freed.add(worker_id)
         for name, amount in wants.resources:
@@ -130,15 +130,15 @@ class Bookings:
         return max(min(rooms, default=COUNT_MAX), 0)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Bookings) and self._taken == other._taken
+        return isinstance(other, ResourceReservations) and self._taken == other._taken
 
     __hash__ = None  # type: ignore[assignment]
 
 
-def booked(held: Iterable[tuple[int, Wants | None]]) -> Bookings:
+def reservations_of(held: Iterable[tuple[int, Wants | None]]) -> ResourceReservations:
     """The resources taken by these pairs of worker and requirements."""
-    bookings = Bookings()
+    reservations = ResourceReservations()
     for worker_id, wants in held:
         if wants is not None:
-            bookings.book(worker_id, wants, +1)
-    return bookings
+            reservations.reserve(worker_id, wants, +1)
+    return reservations

@@ -6,7 +6,14 @@ from collections.abc import Iterable
 from heapq import nsmallest
 from typing import TYPE_CHECKING
 
-from cluster.machine.workers.job_requirements import Amounts, Wants, amount_text, covers, has, suits
+from cluster.machine.workers.job_requirements import (
+    Amounts,
+    Wants,
+    amount_text,
+    covers,
+    has,
+    meets_requirements,
+)
 from quorate.wire.parsing.app_release_label import RELEASE
 
 if TYPE_CHECKING:
@@ -20,7 +27,7 @@ KNOWN_MAX = 20  # cached answers for jobs that differ only in resource amounts
 MISSING, FULL, ROOM = range(3)  # ordered: a larger request never gets a higher value
 
 
-class Places:
+class RequirementChecker:
     """Checks requirements against the workers of one queue and task. Reuse an instance for a whole
     list of jobs, because it caches its lookups."""
 
@@ -47,13 +54,13 @@ class Places:
         return self._missing(wants) if least == MISSING else "", least == ROOM
 
     def _check_workers(self, wants: Wants) -> int:
-        workers, bookings = self._state.tables.workers, self._state.tables.job_keys.bookings
+        workers, reservations = self._state.tables.workers, self._state.tables.job_keys.reservations
         some = workers.labels.with_all(wants.requires)
         rows = self._takers() if some is None else self._among(workers[each] for each in some)
         found = MISSING
         for row in rows:
-            if suits(row.spec.labels, wants):
-                if bookings.room(row.id, row.spec.labels, wants):
+            if meets_requirements(row.spec.labels, wants):
+                if reservations.room(row.id, row.spec.labels, wants):
                     return ROOM
                 found = FULL
         return found

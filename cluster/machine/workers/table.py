@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import BASE_LEVEL, CORRECTIONS, RELAYS
-from cluster.machine.base.noun import Noun
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.jobs.storage.running_jobs import RunningJobs
 from cluster.machine.queue_and_task_controls import SomeQueues
@@ -80,7 +80,7 @@ class UpdateWorker(Struct, array_like=True, frozen=True, gc=False, tag=18):
     spec: WorkerSpec
 
 
-class Workforce:
+class WorkerTotals:
     """Totals over all registered workers, updated incrementally because there may be a hundred
     thousand. Draining workers count only towards `slots`."""
 
@@ -132,7 +132,7 @@ class Workforce:
         return found
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Workforce) and all(
+        return isinstance(other, WorkerTotals) and all(
             getattr(self, name) == getattr(other, name) for name in self.__slots__
         )
 
@@ -190,7 +190,7 @@ class Workers(dict[int, WorkerRow]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.force = Workforce()
+        self.force = WorkerTotals()
         self.labels = WorkerLabels(self)
         self.rates: dict[int, Rate] = {}  # prices of the workers that have one
 
@@ -236,7 +236,7 @@ class Workers(dict[int, WorkerRow]):
             row.registered_ms = shift.past(row.registered_ms)
 
     def check(self) -> None:
-        force = Workforce()
+        force = WorkerTotals()
         for row in self.values():
             force.add(row)
         assert force == self.force, "workers are not counted right"
@@ -339,7 +339,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="worker",
     level=BASE_LEVEL,
     later={CORRECTIONS: ("RemoveWorker.is_shared",), RELAYS: (PastPools,)},

@@ -47,7 +47,7 @@ from cluster.machine.workflows.step_ending import (
     TOO_LATE,
     end_nested_workflow,
     end_step,
-    is_told,
+    is_outcome_read,
 )
 from cluster.machine.workflows.step_readiness import (
     StepError,
@@ -271,7 +271,7 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
         if step.state == RUNNING and step.completed not in flow.plans[place].told_at:
             return
     elif job.id == step.job_id:
-        if is_told(state, flow, place):
+        if is_outcome_read(state, flow, place):
             step.outcome = outcome_json(finished)
         reason = "" if job.state == COMPLETED else _error_of(flow, finished)
         end_step(state, flow, place, job.state, reason)
@@ -352,7 +352,7 @@ def _end_group(state: State, flow: Workflow, place: int) -> None:
             reason += f", the first by {step.errors[0][1]}"
         elif step.unbegun:
             reason = TOO_LATE
-    if is_told(state, flow, place):
+    if is_outcome_read(state, flow, place):
         output = items_output(state.level, flow, place, failed)
         name, status = flow.plans[place].id, lifecycle.STATUS[after]
         step.outcome = encode_outcome(JobEnd("", name, status, 0, None, reason or None, output))
@@ -448,7 +448,7 @@ def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
             continue
         if state.level >= HOLDS and has_begun_without(flow, place, again):
             continue
-        begin_anew(state, flow, place)
+        reset_step(state, flow, place)
         again.add(place)
         flow.unjudged = True
     if state.level >= HOLDS:
@@ -459,11 +459,11 @@ def reset_skipped_waits(state: State, flow: Workflow) -> None:
     """Reset the skipped wait steps, because after a retry they may be needed again."""
     for place in state.tables.workflows.graphs[flow.id].waits:
         if flow.steps[place].state == lifecycle.SKIPPED and not flow.steps[place].marked:
-            begin_anew(state, flow, place)
+            reset_step(state, flow, place)
             flow.unjudged = True
 
 
-def begin_anew(state: State, flow: Workflow, place: int) -> None:
+def reset_step(state: State, flow: Workflow, place: int) -> None:
     """Reset a step to waiting, and remove its failed jobs from the dead letters."""
     for job_id in state.tables.workflows.leave_jobs(flow, place):
         forget_dead(state, job_id)

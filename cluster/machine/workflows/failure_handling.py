@@ -41,12 +41,12 @@ def unhandled(flow: Workflow, graph: Graph, whole: int = NOBODY) -> list[int]:
     missed = set[int]()  # steps that the workflow could not do without
     for place in reversed(own):
         is_lost = steps[place].state in (lifecycle.SKIPPED, *BAD)
-        if is_lost and not _goes_on_without(flow, graph, place, missed):
+        if is_lost and not _continues_without(flow, graph, place, missed):
             missed.add(place)
     return [place for place in own if place in missed and steps[place].state in BAD]
 
 
-def _goes_on_without(flow: Workflow, graph: Graph, place: int, missed: Container[int]) -> bool:
+def _continues_without(flow: Workflow, graph: Graph, place: int, missed: Container[int]) -> bool:
     is_followed = is_missed = False
     step = flow.steps[place]
     can_be_replaced = step.state in BAD and not flow.is_late(step.ended_ms)

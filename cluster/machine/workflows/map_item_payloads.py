@@ -22,8 +22,8 @@ from cluster.machine.workflows.step_readiness import (
     check_nesting_depth,
     inputs_of,
     items_of,
+    payload_parts,
     payloads_of,
-    pieces_of,
 )
 from cluster.machine.workflows.table import Workflow
 
@@ -48,10 +48,10 @@ def lay_out(level: int, flow: Workflow, place: int) -> Steps[int]:
         return size
     yield
     inputs = inputs_of(level, flow, plan)
-    pieces = _frame_pieces(plan, inputs)
-    if len(pieces) > 2 and items:
-        pieces_of(plan, inputs, bytes(max(items, key=len)))  # Checks the largest payload.
-    frame = tuple(map(b"".join, pieces)) if items else ()
+    parts = _constant_parts(plan, inputs)
+    if len(parts) > 2 and items:
+        payload_parts(plan, inputs, bytes(max(items, key=len)))  # Checks the largest payload.
+    frame = tuple(map(b"".join, parts)) if items else ()
     around = len(items) * sum(map(len, frame))
     size = _checked(around + (len(frame) - 1) * sum(map(len, items)))
     for start in range(0, len(items), READ_AT_ONCE):
@@ -71,14 +71,14 @@ def _checked(size: int) -> int:
     return size
 
 
-def _frame_pieces(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes]]:
+def _constant_parts(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes]]:
     """Return the constant parts of the payload, before, between and after the uses of the item."""
     ends = [-1, *(at for at, place in enumerate(plan.inputs) if place == ITEM), len(plan.inputs)]
     parts = [
         replace(plan, texts=plan.texts[before + 1 : at + 1], inputs=plan.inputs[before + 1 : at])
         for before, at in pairwise(ends)
     ]
-    return [pieces_of(part, inputs) for part in parts]
+    return [payload_parts(part, inputs) for part in parts]
 
 
 def _text(flow: Workflow, plan: StepPlan) -> bytes:

@@ -27,11 +27,11 @@ def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> St
         arm_pause_deadline(state, flow)
     else:
         flow.paused_ms = 0
-        yield from go_on(state, flow, effects)
+        yield from start_held_steps(state, flow, effects)
     return DONE
 
 
-def go_on(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
+def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
     """Start the steps and items that were held back by a pause or by old attempts that still
     ran."""
     if flow.state != RUNNING:
@@ -47,4 +47,4 @@ def end_pause(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
     fail."""
     if flow.pause_ends_ms and flow.is_late(state.now_ms):
         flow.paused_ms = 0
-        yield from go_on(state, flow, effects)
+        yield from start_held_steps(state, flow, effects)

@@ -25,13 +25,13 @@ from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.dead_letters.table import forget_dead
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_json, encode_outcome
 from cluster.machine.state import State
-from cluster.machine.workflows.advancing import advance, begin_anew, reopen, start_queued_reruns
+from cluster.machine.workflows.advancing import advance, reopen, reset_step, start_queued_reruns
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
 from cluster.machine.workflows.failure_handling import BAD, NOT_NEEDED
 from cluster.machine.workflows.graph import Graph
 from cluster.machine.workflows.map_item_payloads import copy_unread_items
 from cluster.machine.workflows.map_output_and_interim_outcome import items_output
-from cluster.machine.workflows.step_ending import end_step, is_told
+from cluster.machine.workflows.step_ending import end_step, is_outcome_read
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.unique_keys import holder
 
@@ -209,7 +209,7 @@ def _clear(state: State, flow: Workflow, places: list[int], effects: Effects) ->
     """Reset steps to waiting. The last goes first, so that no map step copies items in vain."""
     for place in reversed(places):
         yield from _stop(state, flow, place, "its step runs again", effects)
-        begin_anew(state, flow, place)
+        reset_step(state, flow, place)
 
 
 def _stop(state: State, flow: Workflow, place: int, reason: str, effects: Effects) -> Steps[None]:
@@ -242,7 +242,7 @@ def _mark(state: State, flow: Workflow, place: int, command: MarkStep) -> None:
         started_ms=old.started_ms or max(state.now_ms, 1), total=old.total, completed=old.completed,
         errors=old.errors, done=old.done, done_bytes=old.done_bytes, marked=True,
     )  # fmt: skip
-    if not command.skips and (command.output or is_told(state, flow, place)):
+    if not command.skips and (command.output or is_outcome_read(state, flow, place)):
         output = Raw(as_json(command.output or None))
         if plan.is_group:
             output = items_output(state.level, flow, place, step.total - step.completed)

@@ -27,7 +27,7 @@ def end_step(state: State, flow: Workflow, place: int, after: int, reason: str) 
     if after == lifecycle.COMPLETED or step.done:
         flow.completions += 1
         step.order = flow.completions
-    if not step.outcome and is_told(state, flow, place):
+    if not step.outcome and is_outcome_read(state, flow, place):
         told = JobEnd("", flow.plans[place].id, lifecycle.STATUS[after], 0, None, reason, NULL)
         step.outcome = encode_outcome(told)
     conditions = [
@@ -40,7 +40,7 @@ def end_step(state: State, flow: Workflow, place: int, after: int, reason: str) 
         step.unmet = unmet(conditions, output_of(step))
 
 
-def is_told(state: State, flow: Workflow, place: int) -> bool:
+def is_outcome_read(state: State, flow: Workflow, place: int) -> bool:
     """Whether a later step or an undo reads this step's outcome."""
     return place in state.tables.workflows.graphs[flow.id].told
 

@@ -129,25 +129,25 @@ def inputs_of(level: int, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
     return {place: as_data(level, _input_json(level, flow, place)) for place in places}
 
 
-def pieces_of(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") -> list[bytes]:
+def payload_parts(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b"") -> list[bytes]:
     """Return the pieces of a payload. The size is checked before they are joined, because a step
     may repeat a large output thousands of times. Raises StepError."""
-    pieces = [plan.texts[0]]
+    parts = [plan.texts[0]]
     for place, text in zip(plan.inputs, plan.texts[1:], strict=True):
-        pieces += (item if place == ITEM else inputs[place], text)
-    if plan.inputs and (size := sum(map(len, pieces))) > PAYLOAD_BYTES_MAX:
+        parts += (item if place == ITEM else inputs[place], text)
+    if plan.inputs and (size := sum(map(len, parts))) > PAYLOAD_BYTES_MAX:
         raise StepError(
             f"the outputs that it is given have {size} bytes; {PAYLOAD_BYTES_MAX} are "
             "allowed: return references to large results"
         )
-    return pieces
+    return parts
 
 
 def payload_of(level: int, flow: Workflow, plan: StepPlan, item: bytes = b"") -> bytes:
     """Build the payload of a step's job. Raises StepError."""
     if not plan.inputs:
         return plan.texts[0]
-    return b"".join(pieces_of(plan, inputs_of(level, flow, plan), item))
+    return b"".join(payload_parts(plan, inputs_of(level, flow, plan), item))
 
 
 def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:

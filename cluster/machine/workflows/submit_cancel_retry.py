@@ -13,17 +13,17 @@ from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
-from cluster.machine.jobs.dead_letters.table import forget_dead, go_on
+from cluster.machine.jobs.dead_letters.table import forget_dead, resume_dead_letter
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
 from cluster.machine.jobs.links.job_end_watchers import Watcher
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
     advance,
-    begin_anew,
     create_items,
     leave_queue,
     reopen,
+    reset_step,
     start_clock,
 )
 from cluster.machine.workflows.commands import (
@@ -128,15 +128,15 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
         if follows and state.level >= HOLDS:
             follows = not has_begun_without(flow, place, again)
         if is_whole or follows or (was_undone and plan.undo is not None):
-            begin_anew(state, flow, place)
+            reset_step(state, flow, place)
         elif place not in failed:
             if step.state == lifecycle.SKIPPED and not step.marked:
-                begin_anew(state, flow, place)  # Other steps may need it now.
+                reset_step(state, flow, place)  # Other steps may need it now.
             continue
         elif step.bad or step.unbegun:
             yield from _retry_items(state, flow, place, effects)
-        elif not go_on(state, step.job_id, effects):
-            begin_anew(state, flow, place)
+        elif not resume_dead_letter(state, step.job_id, effects):
+            reset_step(state, flow, place)
         again.add(place)
         yield
     yield from advance(state, flow, effects)
@@ -173,7 +173,9 @@ def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
 def _retry_items(state: State, flow: Workflow, place: int, effects: Effects) -> Steps[None]:
     """Rerun only the items that did not complete."""
     step, tables = flow.steps[place], state.tables
-    retried = {i: payload for i, payload in step.bad.items() if go_on(state, i, effects)}
+    retried = {
+        i: payload for i, payload in step.bad.items() if resume_dead_letter(state, i, effects)
+    }
     tables.workflows.leave_jobs(flow, place)
     for job_id, payload in reversed(step.bad.items()):
         if job_id in retried:

@@ -4,6 +4,6 @@ The dispatcher, immediate dispatch and the `reason` of a pending job all evaluat
 the same `Facts`, so they agree.
 """
 
-from .gates import Facts, Taken, may_start, shut, taken
+from .gates import ExhaustedResource, Facts, blocking_gates, may_start, taken
 
-__all__ = ["Facts", "Taken", "may_start", "shut", "taken"]
+__all__ = ["ExhaustedResource", "Facts", "blocking_gates", "may_start", "taken"]

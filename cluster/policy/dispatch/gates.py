@@ -30,7 +30,7 @@ class Facts(NamedTuple):
     is_tenant_full: bool = False
 
 
-class Taken(NamedTuple):
+class ExhaustedResource(NamedTuple):
     """An exhausted resource, identified by `kind` and `name`, and the jobs that hold all of it.
     Another job can start as soon as one of them ends."""
 
@@ -42,14 +42,14 @@ class Taken(NamedTuple):
         return hash((self.kind, self.name))  # Leave out `jobs`, which may be thousands.
 
 
-class Takers(Protocol):
+class ResourceHolders(Protocol):
     """Finds the jobs that hold what a waiting job needs. Only holders that themselves wait for
     other jobs are reported, because any other holder will end and so open the gate."""
 
-    def of_limit(self, kind: str) -> Iterable[Taken]:
+    def of_limit(self, kind: str) -> Iterable[ExhaustedResource]:
         """Return the holders of each reached limit of this kind."""
 
-    def of_resources(self) -> Iterable[Taken]:
+    def of_resources(self) -> Iterable[ExhaustedResource]:
         """Return the holders of resources on the workers that could take the job."""
 
 
@@ -58,10 +58,10 @@ class Gate(NamedTuple):
     must end before it opens. `takers` is None if only an operator or a new worker opens it."""
 
     is_shut: Callable[[Facts], bool]
-    takers: Callable[[Takers], Iterable[Taken]] | None
+    takers: Callable[[ResourceHolders], Iterable[ExhaustedResource]] | None
 
 
-def _limit(kind: str) -> Callable[[Takers], Iterable[Taken]]:
+def _limit(kind: str) -> Callable[[ResourceHolders], Iterable[ExhaustedResource]]:
     return lambda takers: takers.of_limit(kind)
 
 
@@ -82,23 +82,23 @@ GATES: dict[str, Gate] = {
 }
 
 
-def shut(facts: Facts) -> Iterator[str]:
+def blocking_gates(facts: Facts) -> Iterator[str]:
     """Yield the names of the gates that block the job."""
     return (name for name, gate in GATES.items() if gate.is_shut(facts))
 
 
 @cache  # There are only a few hundred distinct facts, but there may be 10,000 queues to check.
 def may_start(facts: Facts) -> bool:
-    return next(shut(facts), None) is None
+    return next(blocking_gates(facts), None) is None
 
 
-def taken(facts: Facts, takers: Takers) -> Iterator[Taken]:
+def taken(facts: Facts, takers: ResourceHolders) -> Iterator[ExhaustedResource]:
     """Yield the resources that waiting jobs keep from this job.
 
     Yield nothing if a gate without holders, such as a pause, also blocks the job. Everything may be
     different by the time that gate opens.
     """
-    gates = [GATES[name] for name in shut(facts)]
+    gates = [GATES[name] for name in blocking_gates(facts)]
     for gate in gates if all(gate.takers is not None for gate in gates) else ():
         if gate.takers is not None:
             yield from gate.takers(takers)

@@ -13,11 +13,11 @@ from typing import NamedTuple
 SHORT_S = 120.0  # about the preemption notice of cloud providers; a shorter job ends within it
 URGENT = 3  # this priority and more urgent ones: high, critical
 RETRIES_FEW = 1
-PATIENCE_SHARE = 0.1  # the fraction of its run time for which a long job lets others go first
-PATIENCE_MS_MAX = 300_000
+WAIT_SHARE = 0.1  # the fraction of its run time for which a long job lets others go first
+WAIT_MS_MAX = 300_000
 
 
-class Stake(NamedTuple):
+class PreemptionCost(NamedTuple):
     """What a job loses if it is preempted. `seconds` is its usual run time, or None if unknown."""
 
     seconds: float | None
@@ -49,4 +49,4 @@ def overtake_window_ms(seconds: float | None, priority: float) -> int:
     worker may soon be free."""
     if seconds is None or seconds <= SHORT_S or priority <= URGENT:
         return 0
-    return round(min(seconds * PATIENCE_SHARE * 1000, PATIENCE_MS_MAX))
+    return round(min(seconds * WAIT_SHARE * 1000, WAIT_MS_MAX))

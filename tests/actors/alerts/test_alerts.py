@@ -71,7 +71,7 @@ async def cluster(folder: Path, **settings: Any) -> AsyncIterator[Client]:
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "LOOK_S", 0.05)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
 
 
 async def test_an_alert_tells_when_it_fires_and_when_it_is_over(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ PATIENT = {"heartbeat_ms": 300, "election_min_ms": 3_000, "election_max_ms": 6_0
 async def test_people_are_told_once_however_often_the_leader_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch, "LOOK_S", 0.1)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.1)
     told: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
 
     async def take(request: web.Request) -> web.Response:

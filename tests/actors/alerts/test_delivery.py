@@ -28,7 +28,7 @@ ROUTING_KEY = "r" * 32
 
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "LOOK_S", 0.05)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
     quick = replace(telling.MESSAGE, retry=RetrySpec("fixed", 50, 50, jitter=False))
     monkeypatch.setattr(telling, "MESSAGE", quick)
 

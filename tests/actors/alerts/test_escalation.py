@@ -135,8 +135,8 @@ async def test_side_rows_go_with_their_alert_incident_or_tenant(
     site = Site()
     await site.after(0)
     assert site.tell(SetChannel("red.pager")) == [Rejected.IN_USE]
-    assert table.NOUN.forget is not None
-    for _ in table.NOUN.forget(site.state, "red", new_effects()):
+    assert table.RESOURCE_TYPE.forget is not None
+    for _ in table.RESOURCE_TYPE.forget(site.state, "red", new_effects()):
         pass
     assert len(escalations(site.state)) == 0
     site.tell(SetEscalatingAlert("full", ALERT, 1, ("ops",)), SetAlert("full", ALERT))
@@ -160,7 +160,7 @@ def test_pagerduty_gets_the_matching_action(event: str, action: str) -> None:
 async def test_three_nodes_escalate_once_while_the_leader_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(watch, "LOOK_S", 0.1)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.1)
     paged, ids = asyncio.Queue[str](), set[str]()
 
     async def take(request: web.Request) -> web.Response:
@@ -210,7 +210,7 @@ async def test_three_nodes_escalate_once_while_the_leader_changes(
 
 
 async def test_bad_input_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "LOOK_S", 0.05)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
         await client.upgrade()
         await client.channels.set("pager", "slack", url=f"{url}/never-called")

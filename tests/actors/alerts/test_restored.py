@@ -18,7 +18,7 @@ from tests.outside.receivers import PagerDuty, receiving
 async def test_a_copy_beside_the_living_cluster_ends_none_of_its_alerts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(watch, "LOOK_S", 0.05)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
     pager, backup = PagerDuty(), tmp_path / "backup.tar"
     raft, http = (f"127.0.0.1:{free_port()}" for _ in range(2))
     async with receiving(pager=pager) as place, local_node() as url, Client(url) as living:

@@ -10,7 +10,7 @@ import pytest
 from actor_rig import FakeSink, Rig, virtual
 from test_dispatched_limits import WORKER, complete, submit
 
-from cluster.actors.dispatch.sticky_routing import PATIENCE_MS
+from cluster.actors.dispatch.sticky_routing import OVERTAKE_MS
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec
@@ -120,7 +120,7 @@ async def test_others_go_ahead_of_a_job_for_a_while_only() -> None:
         await asyncio.sleep(0.5)
         turns += 1
         assert turns < 50, "it waits for ever"
-    assert PATIENCE_MS / 500 <= turns <= PATIENCE_MS / 500 + 4
+    assert OVERTAKE_MS / 500 <= turns <= OVERTAKE_MS / 500 + 4
     await rig.resign()
 
 

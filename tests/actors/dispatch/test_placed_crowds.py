@@ -18,7 +18,7 @@ from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from cluster.machine.workers.job_requirements import PARTS, Wants, suits
+from cluster.machine.workers.job_requirements import PARTS, Wants, meets_requirements
 
 HOSTS = 12
 
@@ -56,7 +56,9 @@ def missed(rig: Rig, *queues: str) -> list[tuple[int, int]]:
             if row is None or session.pool is None or session.credit <= 0:
                 continue
             labels = row.spec.labels
-            if suits(labels, wants) and tables.job_keys.bookings.room(row.id, labels, wants):
+            if meets_requirements(labels, wants) and tables.job_keys.reservations.room(
+                row.id, labels, wants
+            ):
                 found.append((job.id, row.id))
     return found
 
@@ -124,7 +126,7 @@ def test_nobody_waits_for_a_worker_that_could_take_him(
     if seed % 4 > 1:
         monkeypatch.setattr(capacity, "MANY", 0)
     if seed % 2:
-        monkeypatch.setattr(placement, "LOOKS_AT_ONCE", 7)
+        monkeypatch.setattr(placement, "CHECKS_AT_ONCE", 7)
         monkeypatch.setattr(placement, "LANES_AT_ONCE", 3)
 
     @virtual

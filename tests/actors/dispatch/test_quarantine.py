@@ -282,7 +282,7 @@ def test_no_pass_looks_at_all_that_a_worker_has_left(monkeypatch: pytest.MonkeyP
         looked.append(job.id)
         return False
 
-    monkeypatch.setattr(poison_job_quarantine, "LOOKED_AT_ONCE", 2)
+    monkeypatch.setattr(poison_job_quarantine, "SCANNED_AT_ONCE", 2)
     monkeypatch.setattr(poison_job_quarantine, "is_suspect", is_suspect)
     found = poison_job_quarantine.Quarantine(Mock(), Mock(), Mock(), Mock())
     found.see([Mock(spec=Job, id=n, extra=object()) for n in range(5)])

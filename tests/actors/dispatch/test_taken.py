@@ -17,7 +17,7 @@ from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, Submi
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob, HoldJobs
 from cluster.machine.jobs.storage import waiting_job_ranges
-from cluster.machine.jobs.storage.waiting_job_ranges import Taken, joined
+from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs, joined
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -132,14 +132,14 @@ def test_jobs_without_rows_take_the_same_ways(monkeypatch: pytest.MonkeyPatch) -
         told, count = play(seed)
         together += count
         with monkeypatch.context() as patch:
-            patch.setattr(waiting_job_ranges, "taken_of", lambda runs, _: [*Taken(runs)])
+            patch.setattr(waiting_job_ranges, "taken_of", lambda runs, _: [*TakenJobs(runs)])
             assert play(seed)[0] == told, seed
     assert together > 60
 
 
 def test_parts_of_what_was_taken_are_in_order() -> None:
     rig_ids = [range(1, 9), range(20, 31), range(40, 41)]
-    jobs: Any = Taken([waiting_job_ranges.Run(None, ids) for ids in rig_ids])  # type: ignore[arg-type]
+    jobs: Any = TakenJobs([waiting_job_ranges.Run(None, ids) for ids in rig_ids])  # type: ignore[arg-type]
     every = [job_id for ids in rig_ids for job_id in ids]
     assert len(jobs) == len(every)
     for start in range(len(every) + 1):
@@ -154,7 +154,7 @@ def test_a_block_keeps_what_befell_those_that_were_taken_and_nothing_of_others()
     apply(state, Batch(1, 1_000, [submit]))
     (block,) = state.tables.jobs.blocks.values()
     taken = waiting_job_ranges.Span(block).take(10, block.end)
-    assert isinstance(taken, Taken)
+    assert isinstance(taken, TakenJobs)
     apply(state, Batch(1, 1_001, [CancelJobs([5, 30])]))
     assert [*block.left] == [5]
     rows = taken.rows(state)

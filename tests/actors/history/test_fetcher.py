@@ -11,13 +11,18 @@ from typing import Any, cast
 from actor_rig import virtual
 
 from cluster.actors.history import gap_fetcher as fetching
-from cluster.actors.history.gap_fetcher import AskError, AskLaterError, Fetcher, MemberHistory
+from cluster.actors.history.gap_fetcher import (
+    Fetcher,
+    MemberHistory,
+    PeerBusyError,
+    PeerRequestError,
+)
 from cluster.actors.supervisor import Supervisor
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
 from cluster.history.transfer.gaps import Gap, LogPlace, subtract
 from cluster.history.transfer.send_and_receive_thread import StoreResult
-from cluster.history.transfer.transfer_message import PieceCodec, PieceError
+from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 
 PIECE_BYTES = 1_000
 HOUR_S = 3_600
@@ -57,9 +62,9 @@ class FakeHistory:
     async def forget_expired(self, since_ms: int) -> None:
         self.lacks = [gap for gap in self.lacks if gap.until_ms >= since_ms]
 
-    async def take(self, seal: PieceCodec, start: LogPlace, sealed: bytes) -> StoreResult:
+    async def take(self, seal: TransferCodec, start: LogPlace, sealed: bytes) -> StoreResult:
         if sealed.startswith(b"damaged"):
-            raise PieceError("a piece of history arrived damaged")
+            raise TransferMessageError("a piece of history arrived damaged")
         for gap in self.lacks:
             if gap.start <= start and start.entry <= gap.last_index:
                 end = LogPlace(min(start.entry + 10, int(sealed) + 1))
@@ -113,10 +118,12 @@ class Members:
         name = base_url.removeprefix("http://")
         self.asked.append((name, "held", 0))
         if name not in self.lacking:
-            raise AskError("nobody there")
+            raise PeerRequestError("nobody there")
         return MemberHistory(self.cluster_id, 1_000, self.lacking[name])
 
-    async def piece(self, base_url: str, start: LogPlace, last_index: int, since_ms: int) -> bytes:
+    async def fetch_message(
+        self, base_url: str, start: LogPlace, last_index: int, since_ms: int
+    ) -> bytes:
         name = base_url.removeprefix("http://")
         self.asked.append((name, "piece", start.entry))
         return self._next(name) or str(last_index).encode().ljust(PIECE_BYTES)
@@ -178,7 +185,7 @@ async def test_followers_are_asked_before_the_leader_and_for_what_they_have() ->
 @virtual
 async def test_another_member_goes_on_where_one_died() -> None:
     members = Members(a=[], b=[], c=[])
-    members.scripts["a"] = [GOOD, GOOD, AskError("connection lost")]
+    members.scripts["a"] = [GOOD, GOOD, PeerRequestError("connection lost")]
     world = await World(FakeHistory(Gap(1, 0, 50, 9)), members).run(5)
     assert members.pieces("a") == [1, 11, 21]
     assert members.pieces("c") == [21, 31, 41]
@@ -190,10 +197,10 @@ async def test_another_member_goes_on_where_one_died() -> None:
 @virtual
 async def test_a_member_that_hangs_is_given_up() -> None:
     class Hanging(Members):
-        async def piece(self, base_url: str, *where: Any) -> bytes:
+        async def fetch_message(self, base_url: str, *where: Any) -> bytes:
             if base_url == "http://a":
                 await asyncio.sleep(HOUR_S)
-            return await super().piece(base_url, *where)
+            return await super().fetch_message(base_url, *where)
 
     world = await World(FakeHistory(Gap(1, 0, 50, 9)), Hanging(a=[], b=[], c=[])).run(60)
     assert world.history.is_complete
@@ -218,7 +225,7 @@ async def test_a_damaged_piece_is_asked_for_again_and_then_of_another_member() -
 @virtual
 async def test_a_member_without_time_is_waited_for_but_not_for_ever() -> None:
     members = Members(a=[], b=[], c=[])
-    busy = AskLaterError("others are being given history")
+    busy = PeerBusyError("others are being given history")
     members.scripts["a"] = [busy] * 3
     world = await World(FakeHistory(Gap(1, 0, 20, 9)), members).run(2)
     assert members.pieces("a") == [1, 1]

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
-from cluster.backup.folder_ownership import MARK, FolderOwner, decode_life
+from cluster.backup.folder_ownership import MARK, FolderOwner, decode_owner
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import kept_files, read_entries
 from cluster.backup.node_interface import Source
@@ -135,7 +135,7 @@ class Rig:
         return {path.name: path.read_bytes() for path in self.backup_folder.folder.iterdir()}
 
     def mark(self) -> FolderOwner:
-        return decode_life((self.backup_folder.folder / MARK).read_bytes(), "here")
+        return decode_owner((self.backup_folder.folder / MARK).read_bytes(), "here")
 
     @property
     def refused(self) -> float:

@@ -22,7 +22,7 @@ from cluster.backup.object_store import Store
 
 @pytest.fixture(autouse=True)
 def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(keeping, "LOOK_S", 0.0)
+    monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
     yield
     fsspec.filesystem("memory").store.clear()
 

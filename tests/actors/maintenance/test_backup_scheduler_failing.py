@@ -22,7 +22,7 @@ from quorate.testing.simulation.node_clock import SimClock
 
 @pytest.fixture(autouse=True)
 def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeping, "LOOK_S", 0.0)
+    monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
 
 
 class Moments:

@@ -17,7 +17,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture(autouse=True)
 def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr(keeping, "LOOK_S", 0.0)
+    monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
     yield
     fsspec.filesystem("memory").store.clear()
 

@@ -14,13 +14,13 @@ from backup_scheduler_rig import STORE, Rig, lived
 
 from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.backup.log_archive import KeptLog, kept_files, read_entries
-from cluster.backup.take_backup import Taken
+from cluster.backup.take_backup import OpenBackup
 from quorate.testing.simulation.node_clock import SimClock
 
 
 @pytest.fixture(autouse=True)
 def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeping, "LOOK_S", 0.0)
+    monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
 
 
 async def test_a_gap_in_the_kept_log_is_closed_by_a_whole_backup(
@@ -163,7 +163,7 @@ async def test_what_is_logged_while_a_backup_is_written_is_kept(
     goes_on = threading.Event()
     write = keeping.write_file
 
-    def slow(taken: Taken, path: Path) -> None:
+    def slow(taken: OpenBackup, path: Path) -> None:
         assert goes_on.wait(60)
         write(taken, path)
 

@@ -16,7 +16,7 @@ from cluster.machine.state import State
 async def test_entries_that_a_snapshot_has_outrun_are_a_gap_that_a_whole_backup_closes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(keeping, "LOOK_S", 0.0)
+    monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
     before = await lived(tmp_path, 3)
     assert before.kept() == [2, 3, 4]
     now = Rig(tmp_path, 9, "abc")
@@ -32,7 +32,7 @@ async def test_entries_that_are_none_of_the_state_are_no_gap(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Consensus has its own between those that are kept; the digest tells."""
-    monkeypatch.setattr(keeping, "LOOK_S", 0.0)
+    monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
     await lived(tmp_path, 3)
     now = Rig(tmp_path, 9, "abc")
     now.backup_scheduler._begin_behind(cast(State, SimpleNamespace(digest=DIGEST)))

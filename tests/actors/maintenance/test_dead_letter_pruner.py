@@ -9,8 +9,8 @@ import pytest
 from actor_rig import Rig, virtual
 
 from cluster.actors.maintenance.dead_letter_pruner import (
+    LOG_INTERVAL_SECONDS,
     QUEUES_FULL,
-    SAY_SECONDS,
     DeadLetterPruner,
     tenant_shares,
 )
@@ -62,8 +62,8 @@ async def test_what_is_dropped_again_and_again_is_said_once_a_minute(
     for queue in ("ours", "ours", "theirs", "theirs", "theirs"):
         await bury(rig, queue, 1)
     assert [said.partition("total: ")[2] for said in caplog.messages] == ["'ours' 1"]
-    await asyncio.sleep(SAY_SECONDS)
-    await asyncio.sleep(SAY_SECONDS)
+    await asyncio.sleep(LOG_INTERVAL_SECONDS)
+    await asyncio.sleep(LOG_INTERVAL_SECONDS)
     assert [said.partition("total: ")[2] for said in caplog.messages] == ["'ours' 1", "'theirs' 2"]
 
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.maintenance.missing_leader_logging import AGAIN_S, PATIENCE_S, LeaderWatch
+from cluster.actors.maintenance.missing_leader_logging import AGAIN_S, GRACE_S, LeaderWatch
 from cluster.consensus import PeerStatus, Role
 from cluster.raft_state import RaftState
 
@@ -26,7 +26,7 @@ def watched() -> tuple[Rig, LeaderWatch]:
 @virtual
 async def test_an_election_is_not_worth_a_line(caplog: pytest.LogCaptureFixture) -> None:
     rig, watch = watched()
-    await asyncio.sleep(PATIENCE_S / 2)
+    await asyncio.sleep(GRACE_S / 2)
     rig.log.become(Role.LEADER)
     await asyncio.sleep(2 * AGAIN_S)
     assert (caplog.messages, watch.without_s()) == ([], 0.0)
@@ -37,7 +37,7 @@ async def test_what_lasts_is_told_with_who_is_there_and_when_it_is_over(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig, watch = watched()
-    await asyncio.sleep(PATIENCE_S + 0.1)
+    await asyncio.sleep(GRACE_S + 0.1)
     told = (
         "no leader for 3 s, so no writes are accepted: "
         "2 of 3 voters are connected, and 2 are needed; not connected: c"
@@ -45,7 +45,7 @@ async def test_what_lasts_is_told_with_who_is_there_and_when_it_is_over(
     assert caplog.messages == [told]
     await asyncio.sleep(AGAIN_S)
     assert len(caplog.messages) == 2
-    assert watch.without_s() == pytest.approx(AGAIN_S + PATIENCE_S + 0.1)
+    assert watch.without_s() == pytest.approx(AGAIN_S + GRACE_S + 0.1)
     rig.log.become(Role.LEADER)
     assert caplog.messages[2:3] == ["me is the leader, after 63.1 s without a leader"]
     rig.log.become(Role.FOLLOWER)
@@ -60,7 +60,7 @@ async def test_a_node_that_nobody_has_added_says_how(
 ) -> None:
     _, watch = watched()
     monkeypatch.setattr(RaftState, "voters", lambda self: ())
-    await asyncio.sleep(PATIENCE_S + 0.1)
+    await asyncio.sleep(GRACE_S + 0.1)
     watch.stop()
     assert caplog.messages[0].endswith(
         "waiting to be added to the cluster: run quorate cluster add me"

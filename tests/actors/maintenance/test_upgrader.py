@@ -10,9 +10,9 @@ from actor_rig import LATENCY_S, Rig, virtual
 
 from cluster.actors.dispatch import dispatcher, immediate_dispatch
 from cluster.actors.maintenance.feature_level_upgrader import (
-    HURRIED_S,
-    HURRY_S,
-    LOOK_S,
+    CHECK_INTERVAL_S,
+    FAST_CHECK_INTERVAL_S,
+    FAST_CHECK_PERIOD_S,
     Upgrader,
     UpgradeRefused,
 )
@@ -63,8 +63,8 @@ async def test_a_cluster_is_raised_when_all_know_the_level_and_the_delay_has_pas
     rig.log.others[1] = peer("c", NEWER)
     await asyncio.sleep(DELAY_S / 2)
     assert rig.raft.feature_level == BASE_LEVEL
-    assert 0 < (upgrader.raises_in_s() or 0) <= DELAY_S / 2 + LOOK_S
-    await asyncio.sleep(DELAY_S / 2 + 2 * LOOK_S)
+    assert 0 < (upgrader.raises_in_s() or 0) <= DELAY_S / 2 + CHECK_INTERVAL_S
+    await asyncio.sleep(DELAY_S / 2 + 2 * CHECK_INTERVAL_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
     assert upgrader.raises_in_s() is None
 
@@ -85,7 +85,7 @@ async def test_a_member_that_was_away_for_a_moment_does_not_start_the_delay_anew
     rig.log.others = [peer("b", NEWER, connected=False)]
     await asyncio.sleep(2)
     rig.log.others = [peer("b", NEWER)]
-    await asyncio.sleep(3 + 2 * LOOK_S)
+    await asyncio.sleep(3 + 2 * CHECK_INTERVAL_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
 
 
@@ -94,11 +94,11 @@ async def test_a_member_that_went_back_starts_the_delay_anew() -> None:
     rig, _ = await leader(peer("b", NEWER))
     await asyncio.sleep(DELAY_S - 5)
     rig.log.others = [peer("b", OLDER)]
-    await asyncio.sleep(2 * LOOK_S)
+    await asyncio.sleep(2 * CHECK_INTERVAL_S)
     rig.log.others = [peer("b", NEWER)]
     await asyncio.sleep(DELAY_S - 5)
     assert rig.raft.feature_level == BASE_LEVEL
-    await asyncio.sleep(5 + 2 * LOOK_S)
+    await asyncio.sleep(5 + 2 * CHECK_INTERVAL_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
 
 
@@ -107,10 +107,10 @@ async def test_a_new_cluster_has_nothing_to_go_back_to() -> None:
     """So it is raised as soon as all its members are there."""
     born = Support(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
     rig, _ = await leader(peer("b", born, connected=False), support=born)
-    await asyncio.sleep(HURRIED_S / 2)
+    await asyncio.sleep(FAST_CHECK_PERIOD_S / 2)
     assert rig.raft.feature_level == BASE_LEVEL
     rig.log.others = [peer("b", born)]
-    await asyncio.sleep(HURRY_S + 3 * LATENCY_S)
+    await asyncio.sleep(FAST_CHECK_INTERVAL_S + 3 * LATENCY_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
 
 
@@ -173,7 +173,7 @@ async def test_a_leader_at_its_own_level_has_nothing_to_look_for() -> None:
     rig = Rig()
     upgrader = Upgrader(rig.raft, rig.proposer, DELAY_S)
     await rig.lead([upgrader])
-    await asyncio.sleep(LOOK_S)
+    await asyncio.sleep(CHECK_INTERVAL_S)
     assert upgrader._timer is None
 
 
@@ -200,7 +200,7 @@ async def test_what_an_older_member_cannot_read_is_not_proposed() -> None:
     await rig.proposer.propose(c.PurgeDead([]))
     worker_id, sink = await rig.worker(4)
     group = c.JobGroup(JobSpec("work"), [b"1"])
-    await asyncio.sleep(LOOK_S)
+    await asyncio.sleep(CHECK_INTERVAL_S)
     assert rig.immediate.parts([group]) == []
     await rig.proposer.propose(c.RaiseLevel(HIGHEST_LEVEL))
     assert [command for command, _ in rig.immediate.parts([group])] == [c.AssignNew(worker_id, 1)]

@@ -54,9 +54,9 @@ async def test_a_second_entry_follows_only_one_that_takes_long() -> None:
     rig.proposer.propose(submission(1))
     await asyncio.sleep(0)
     rig.proposer.propose(submission(2))
-    await asyncio.sleep(proposer_module.PATIENCE_S / 2)
+    await asyncio.sleep(proposer_module.IN_FLIGHT_WAIT_S / 2)
     assert len(rig.log.pending) == 1  # a quick commit takes both places' worth along
-    await asyncio.sleep(proposer_module.PATIENCE_S)
+    await asyncio.sleep(proposer_module.IN_FLIGHT_WAIT_S)
     assert len(rig.log.pending) == 2
 
 
@@ -69,7 +69,7 @@ async def test_the_rest_of_a_burst_waits_no_longer_than_others(
     await rig.lead()
     rig.log.held = True
     futures = [rig.proposer.propose(submission(1)) for _ in range(3)]
-    await asyncio.sleep(2 * proposer_module.PATIENCE_S)
+    await asyncio.sleep(2 * proposer_module.IN_FLIGHT_WAIT_S)
     assert len(rig.log.pending) == 2
     with pytest.raises(Overloaded):
         await futures[2]

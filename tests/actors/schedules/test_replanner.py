@@ -6,7 +6,7 @@ import asyncio
 
 from actor_rig import Rig, virtual
 
-from cluster.actors.schedules.replanner import SECOND_LOOK_S, Replanner
+from cluster.actors.schedules.replanner import RECHECK_S, Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import (
@@ -120,11 +120,11 @@ async def test_a_calendar_that_changes_moves_the_schedules_that_use_it() -> None
     await put(rig, "without", daily(), noon_ms(rig) + 1)
     today = noon_ms(rig) // DAY_MS
     await rig.proposer.propose(PutCalendar("de", [today], ["feast"]))
-    await asyncio.sleep(SECOND_LOOK_S + 5)
+    await asyncio.sleep(RECHECK_S + 5)
     assert replanned(rig) == ["with"]
     assert next_of(rig, "with") == noon_ms(rig) + DAY_MS
     await rig.proposer.propose(PutCalendar("de", [], []))
-    await asyncio.sleep(SECOND_LOOK_S + 5)
+    await asyncio.sleep(RECHECK_S + 5)
     assert next_of(rig, "with") == noon_ms(rig)
 
 
@@ -150,7 +150,7 @@ async def test_who_computed_with_the_old_days_is_found_at_the_second_look() -> N
     await rig.proposer.propose(PutCalendar("de", [today], ["feast"]))
     await asyncio.sleep(1)
     await put(rig, "late", plan, noon_ms(rig))
-    await asyncio.sleep(SECOND_LOOK_S + 5)
+    await asyncio.sleep(RECHECK_S + 5)
     assert next_of(rig, "late") == noon_ms(rig) + DAY_MS
 
 

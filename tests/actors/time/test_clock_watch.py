@@ -10,7 +10,7 @@ import pytest
 from actor_rig import LATENCY_S, virtual
 
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.clock_skew_monitor import SETTLE_MS, AskError, ClockWatch
+from cluster.actors.time.clock_skew_monitor import SETTLE_MS, ClockWatch, PeerClockError
 from cluster.actors.time.peer_clocks import FRESH_MS, ROUND_TRIP_MS_MAX, ClockAnswer, PeerClocks
 from cluster.clock import WAIT_MS, GuardedClock, Trust, Votes
 from cluster.consensus import ConsensusConfig, PeerStatus, Role
@@ -46,7 +46,7 @@ class Others:
         await asyncio.sleep(self.delay_s)
         off_ms = self.offs_ms[peer]
         if off_ms is None:
-            raise AskError("nobody there")
+            raise PeerClockError("nobody there")
         wall_ms = self._clock.now_ms() - self._clock.offset_ms + off_ms
         name = self.names.get(peer, peer)
         return ClockAnswer(

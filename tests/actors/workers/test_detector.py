@@ -9,7 +9,7 @@ from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
 from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.failure_detector import HELD_MAX_MS, TOGETHER_MAX
-from cluster.actors.workers.registry import TELL_MS
+from cluster.actors.workers.registry import REPORT_GRACE_MS
 from cluster.actors.workers.session import Session
 from cluster.machine.command_results import Registered
 from cluster.machine.commands import (
@@ -298,7 +298,7 @@ async def test_a_refused_end_of_an_overdue_attempt_is_tried_again() -> None:
     rig = await leading()
     worker_id, sink = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
-    await keep_alive(rig, worker_id, TELL_MS / 1000)
+    await keep_alive(rig, worker_id, REPORT_GRACE_MS / 1000)
     rig.detector.end([(job_id, 1)])
     rig.log.refusing = True
     await asyncio.sleep(0.1)
@@ -315,7 +315,7 @@ async def test_a_worker_that_registers_while_its_attempt_is_ended_is_told_too() 
     rig = await leading()
     worker_id, sink = await rig.worker(1)
     job_id = await rig.submit(1, JobSpec("work", timeout_ms=1_000))
-    await keep_alive(rig, worker_id, TELL_MS / 1000)
+    await keep_alive(rig, worker_id, REPORT_GRACE_MS / 1000)
     rig.log.held = True
     rig.detector.end([(job_id, 1)])
     await asyncio.sleep(0.01)

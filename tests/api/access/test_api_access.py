@@ -117,7 +117,7 @@ async def test_a_revoked_key_and_an_expired_one_end_at_once(api: Api) -> None:
 async def test_what_waits_and_streams_end_with_their_key(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(expired_key_disconnect, "LOOK_S", 0.01)
+    monkeypatch.setattr(expired_key_disconnect, "CHECK_INTERVAL_S", 0.01)
     admin = await opened(api)
     made = (await api("POST", "/v1/keys", {"name": "w", "role": "worker"}, **admin)).json
     mine = bearer(made["key"])

@@ -64,7 +64,7 @@ async def test_a_write_whose_node_becomes_the_leader_while_it_waits(
 async def test_a_stream_on_a_follower_ends_when_the_keys_arrive(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(expired_key_disconnect, "LOOK_S", 0.01)
+    monkeypatch.setattr(expired_key_disconnect, "CHECK_INTERVAL_S", 0.01)
     api.node.follow(None)
     async with api.client.get("/v1/stats/stream") as stream:
         assert await stream.content.readany()

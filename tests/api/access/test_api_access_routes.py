@@ -41,7 +41,7 @@ async def closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Api, dict[str, str]]]:
     """A node that asks for keys, with something in it, and a key of each role."""
-    monkeypatch.setattr(job_count_event_stream, "LIFE_SECONDS", 0.0)
+    monkeypatch.setattr(job_count_event_stream, "STREAM_SECONDS_MAX", 0.0)
     async with serving(tmp_path) as api:
         await api.submit(payload=HIDDEN)
         await api.bury(payload=HIDDEN)

@@ -50,7 +50,7 @@ PLACES = {
     "key_id": "ID", "backfill_id": "BACKFILL", "file": "NAME", "key": "KEY", "value": "KEY",
     "member_id": "NAME", "tag": "TEMPLATE", "undo_id": "UNDO",
 }  # fmt: skip
-BY_NOUN = {
+BY_RESOURCE_TYPE = {
     "queues": "QUEUE", "locks": "LOCK", "secrets": "SECRET", "alerts": "ALERT",
     "channels": "CHANNEL", "events": "EVENT", "tenants": "NAME", "checkins": "CHECKIN",
     "hooks": "HOOK", "rules": "RULE", "templates": "TEMPLATE",
@@ -67,7 +67,10 @@ def bearer(made: Any) -> Headers:
 
 async def settle(api: Api, tenant: str, key: Headers) -> dict[str, str]:
     """What a tenant has, under names that nobody else uses."""
-    own = {kind: f"{kind.lower()}-of-{tenant}" for kind in (*BY_NOUN.values(), *PLACES.values())}
+    own = {
+        kind: f"{kind.lower()}-of-{tenant}"
+        for kind in (*BY_RESOURCE_TYPE.values(), *PLACES.values())
+    }
     own |= {"BACKFILL": "7", "NAME": tenant, "OWNER": f"owner-of-{tenant}"}
     job = {"name": "t", "queue": own["QUEUE"], "unique_key": own["KEY"], "payload": SECRET}
     own["JOB"] = (await api("POST", "/v1/jobs", job, **key)).json["id"]
@@ -177,7 +180,7 @@ async def test_names_of_others_are_like_names_of_nobody(
             body = {"job": {"name": "t", "unique_key": "KEY"}}
         if name == "POST /v1/tasks":
             body = {"queues": ["QUEUE"], "tasks": BODIES[name]["tasks"]}
-        place = BY_NOUN.get(path.split("/")[2], "NAME")
+        place = BY_RESOURCE_TYPE.get(path.split("/")[2], "NAME")
         answers = []
         for names in (owned[victim], nobodys[victim]):
             asked = re.sub(r"{(\w+)}", lambda at: names[PLACES.get(at[1], place)], path)  # noqa: B023

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.e2e, needs_chromium]
 
 
 async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "LOOK_S", 0.1)
+    monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.1)
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.1)
 
     async def take(request: web.Request) -> web.Response:

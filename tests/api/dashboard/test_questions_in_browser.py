@@ -26,7 +26,7 @@ class Refund(Struct):
 
 
 async def test_people_answer_in_the_page_and_by_a_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asking, "LOOK_S", 0.05)
+    monkeypatch.setattr(asking, "CHECK_INTERVAL_S", 0.05)
     hook = Hook()
     async with local_node() as url, receiving(hook=hook) as place, browsing(url) as at:
         app = Scheduler(url)

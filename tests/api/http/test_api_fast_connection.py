@@ -245,7 +245,7 @@ async def test_a_node_that_leads_no_more_lets_the_ordinary_server_look(served: S
 async def test_a_connection_that_says_nothing_is_closed_and_one_at_work_is_not(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fast_connection, "LOOK_S", 0.01)
+    monkeypatch.setattr(fast_connection, "CHECK_INTERVAL_S", 0.01)
     monkeypatch.setattr(fast_connection, "KEEP_ALIVE_S", 0.05)
     monkeypatch.setattr(fast_connection, "SILENT_S", 0.02)
     served.node.log.held = True

@@ -27,7 +27,7 @@ def some_value(rng: random.Random, depth: int) -> Any:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_pieces_say_the_same_as_the_whole(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
-    monkeypatch.setattr(msgpack_to_json, "PIECE_BYTES", 20)
+    monkeypatch.setattr(msgpack_to_json, "CHUNK_BYTES", 20)
     monkeypatch.setattr(msgpack_to_json, "BYTES_AT_ONCE", 9)
     monkeypatch.setattr(msgpack_to_json, "ITEMS_AT_ONCE", 3)
     value = [some_value(random.Random(seed), 5) for _ in range(5)]
@@ -59,4 +59,4 @@ def test_what_is_no_document_is_refused(raw: bytes, code: str) -> None:
 def test_no_step_makes_many_objects() -> None:
     """8 MiB of nothing were half a second for everybody."""
     raw = b"\xdd" + (200_000).to_bytes(4, "big") + b"\xc0" * 200_000
-    assert sum(1 for _ in to_json(raw)) >= 200_000 // msgpack_to_json.PIECE_BYTES
+    assert sum(1 for _ in to_json(raw)) >= 200_000 // msgpack_to_json.CHUNK_BYTES

@@ -151,7 +151,9 @@ async def waiting(served: Served, *more: str, seconds: float = 200) -> RawClient
 async def test_a_wait_is_answered_as_by_the_ordinary_server(
     served: Served, end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fast_result_waits, "LOOK_S", 0.005 if end == "late timeout" else 0.5)
+    monkeypatch.setattr(
+        fast_result_waits, "CHECK_INTERVAL_S", 0.005 if end == "late timeout" else 0.5
+    )
     client = await served.connect()
     await submit(client, b'{"name":"t","payload":[1]}')
     if end == "cancelled":
@@ -185,7 +187,7 @@ async def test_a_wait_shows_no_more_than_the_key_may_see(served: Served, query: 
 async def test_a_wait_tells_nothing_after_its_key_was_revoked(
     served: Served, look_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fast_result_waits, "LOOK_S", look_s)
+    monkeypatch.setattr(fast_result_waits, "CHECK_INTERVAL_S", look_s)
     admin = await open_access(served)
     key, key_id = await new_key(served, admin)
     await submit(await served.connect(), b'{"name":"t"}', key)

@@ -9,7 +9,7 @@ from acceptor_rig import RawClient, Served, post
 from aiohttp.test_utils import unused_port
 from api_fakes import ScriptedNode, until
 
-from cluster.api_server import Serving
+from cluster.api_server import ApiServers
 from cluster.consensus import ProposalOutcome
 
 
@@ -19,7 +19,7 @@ async def test_submissions_go_to_the_next_leader_when_a_node_stops(
     (tmp_path / "stopping").mkdir()
     port = unused_port()
     node = ScriptedNode(tmp_path / "stopping", http=f"127.0.0.1:{port}")
-    serving = Serving(node.services)
+    serving = ApiServers(node.services)
     await serving.start()
     idle, busy = [RawClient(*await asyncio.open_connection("127.0.0.1", port)) for _ in range(2)]
     node.log.held = True

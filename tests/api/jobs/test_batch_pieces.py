@@ -33,8 +33,8 @@ TRAPS = [
 @pytest.fixture
 def _short(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_body, "LONG_BYTES", PIECE)
-    monkeypatch.setattr(batch_body, "PIECE_BYTES", PIECE)
-    monkeypatch.setattr(pieces, "PIECE_BYTES", PIECE)
+    monkeypatch.setattr(batch_body, "CHUNK_BYTES", PIECE)
+    monkeypatch.setattr(pieces, "CHUNK_BYTES", PIECE)
 
 
 def _given(job: object) -> dict[str, object]:
@@ -81,8 +81,8 @@ def test_pieces_say_what_the_whole_says(seed: int, monkeypatch: pytest.MonkeyPat
         bodies.append((broken, JSON))
     whole = [read(body.encode(), kind) for body, kind in bodies]
     monkeypatch.setattr(batch_body, "LONG_BYTES", PIECE)
-    monkeypatch.setattr(batch_body, "PIECE_BYTES", PIECE)
-    monkeypatch.setattr(pieces, "PIECE_BYTES", PIECE)
+    monkeypatch.setattr(batch_body, "CHUNK_BYTES", PIECE)
+    monkeypatch.setattr(pieces, "CHUNK_BYTES", PIECE)
     assert [read(body.encode(), kind) for body, kind in bodies] == whole
 
 

@@ -7,7 +7,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import NOW_MS, Api, ScriptedNode
 
-from cluster.actors.time.clock_skew_monitor import AskError
+from cluster.actors.time.clock_skew_monitor import PeerClockError
 from cluster.actors.time.peer_clocks import ClockAnswer
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
 from cluster.clock import Trust, host_id
@@ -120,9 +120,9 @@ async def test_what_is_no_reading_is_refused(status: int, body: str) -> None:
     client = PeerClockClient()
     async with TestServer(app) as server:
         url = str(server.make_url("")).rstrip("/")
-        with pytest.raises(AskError):
+        with pytest.raises(PeerClockError):
             await client.ask(url)
-    with pytest.raises(AskError):
+    with pytest.raises(PeerClockError):
         await client.ask(url)  # nobody listens any more
     await client.close()
 

@@ -10,11 +10,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import Api
 
-from cluster.actors.history.gap_fetcher import AskError, AskLaterError, Fetcher
+from cluster.actors.history.gap_fetcher import Fetcher, PeerBusyError, PeerRequestError
 from cluster.api.endpoint_framework import HISTORY_HEADER
-from cluster.api.nodes.peer_history_client import HISTORY_PATH, PIECE_PATH, PeerHistoryClient
+from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH, PeerHistoryClient
 from cluster.history.transfer.gaps import LogPlace
-from cluster.history.transfer.transfer_message import PieceCodec
+from cluster.history.transfer.transfer_message import TransferCodec
 
 STALE = "/v1/jobs?consistency=stale"
 
@@ -146,17 +146,19 @@ async def test_other_answers_say_nothing_of_it(pair: tuple[Api, Api]) -> None:
 async def test_a_piece_is_refused_by_a_node_that_lacks_it(
     api: Api, source: PeerHistoryClient
 ) -> None:
-    answer = await api("GET", f"{PIECE_PATH}?index=5&last_index=9")
+    answer = await api("GET", f"{TRANSFER_PATH}?index=5&last_index=9")
     assert (answer.status, answer.code) == (409, "history_lacking")
-    with pytest.raises(AskError, match="409: this node's job history lacks log entry 5"):
-        await source.piece(api.url, LogPlace(5), 9, 0)
+    with pytest.raises(PeerRequestError, match="409: this node's job history lacks log entry 5"):
+        await source.fetch_message(api.url, LogPlace(5), 9, 0)
     for query in ("index=0&last_index=9", "last_index=9", "index=1&last_index=9&after_id=-1"):
-        assert (await api("GET", f"{PIECE_PATH}?{query}")).status == 422
+        assert (await api("GET", f"{TRANSFER_PATH}?{query}")).status == 422
 
 
 async def test_a_piece_is_sealed_for_its_cluster(api: Api, source: PeerHistoryClient) -> None:
     index = await finish(api, 3)
-    piece = PieceCodec("c1", None).open(await source.piece(api.url, LogPlace(1), index, 0))
+    piece = TransferCodec("c1", None).open(
+        await source.fetch_message(api.url, LogPlace(1), index, 0)
+    )
     assert (piece.rows, piece.start, piece.end) == (3, LogPlace(1), LogPlace(index + 1))
 
 
@@ -178,9 +180,9 @@ async def test_strange_answers_are_told(
     app.router.add_get(HISTORY_PATH, serve)
     async with TestServer(app) as server:
         url = str(server.make_url("")).rstrip("/")
-        with pytest.raises(AskError, match=problem):
+        with pytest.raises(PeerRequestError, match=problem):
             await source.held(url)
-    with pytest.raises(AskError):
+    with pytest.raises(PeerRequestError):
         await source.held(url)  # nobody listens there any more
 
 
@@ -189,7 +191,7 @@ async def test_a_node_without_time_is_asked_again_later(source: PeerHistoryClien
         return web.Response(status=503, headers={"Retry-After": "1"}, text='{"detail": "busy"}')
 
     app = web.Application()
-    app.router.add_get(PIECE_PATH, serve)
+    app.router.add_get(TRANSFER_PATH, serve)
     async with TestServer(app) as server:
-        with pytest.raises(AskLaterError, match="503: busy"):
-            await source.piece(str(server.make_url("")).rstrip("/"), LogPlace(1), 2, 0)
+        with pytest.raises(PeerBusyError, match="503: busy"):
+            await source.fetch_message(str(server.make_url("")).rstrip("/"), LogPlace(1), 2, 0)

@@ -111,7 +111,7 @@ async def test_bodies_are_checked(api, node, body):
 
 
 async def test_a_client_may_wait_for_other_members(api, node, monkeypatch):
-    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.POLL_SECONDS", 0.01)
     path = "/v1/cluster/members?consistency=stale"
     assert (await api.get(f"{path}&epoch=5&wait=60"))["epoch"] == 0  # others already
     assert (await api.get(f"{path}&epoch=0&wait=0.03"))["epoch"] == 0
@@ -133,7 +133,7 @@ async def test_a_node_that_stops_keeps_nobody_waiting(api, node):
 
 
 async def test_workers_that_speak_of_members_hear_of_them_on_their_stream(api, node, monkeypatch):
-    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.LOOK_SECONDS", 0.01)
+    monkeypatch.setattr("cluster.api.nodes.member_change_notifications.POLL_SECONDS", 0.01)
     own = [node.raft.node_id, node.raft.own_url]
     async with linked(api) as link, linked(api) as old:
         await link.register(speaks=["members"])

@@ -10,7 +10,7 @@ from api_fakes import Api
 from test_api_waits import refusal, wait
 
 from cluster.machine.limits.table import Subject
-from cluster.policy.dispatch import Taken, gates
+from cluster.policy.dispatch import ExhaustedResource, gates
 
 KEY = {"keys": {"customer": "a"}}
 GPU = {"resources": {"gpu": 1}}
@@ -109,7 +109,7 @@ async def test_a_gate_of_tomorrow(api: Api, monkeypatch: pytest.MonkeyPatch) -> 
     (parent,) = await begin(api, 1)
     child = await api.submit()
     assert (await wait(api, parent, job_id=child)).status == 204
-    taken = Taken("moon", "full", (int(parent),))
+    taken = ExhaustedResource("moon", "full", (int(parent),))
     monkeypatch.setitem(gates.GATES, "moon", gates.Gate(lambda facts: True, lambda takers: [taken]))
     said = await refusal(api, parent, job_id=child)
     assert said.startswith(f"job {child} needs a place for moon full; job {parent} has it. ")

@@ -108,7 +108,7 @@ DEEP = b"[" * 700 + b"]" * 700
 async def test_an_output_that_is_nested_too_deeply_fails_its_job_alone(
     api, monkeypatch, speaks, at_once
 ):
-    monkeypatch.setattr(result_commits, "LOOKED_AT_ONCE_BYTES", at_once)
+    monkeypatch.setattr(result_commits, "SCANNED_AT_ONCE_BYTES", at_once)
     ids = [int(await api.submit()) for _ in range(4)]
     async with linked(api) as link:
         await link.register(speaks=speaks)

@@ -273,8 +273,12 @@ def test_a_name_that_was_not_committed_gives_way_to_the_next_leaders(
     assert (world.core.roster.current.life, world.network.told_life) == ("two", "")
     world.append("b:1", 2, (4, 2), (PROPOSAL, 5, 2), commit=4)
     assert world.network.told_life == "two"
-    assert world.core.vet("c:1", "fc", "one") == "other_life"
-    assert world.core.vet("c:1", "fc", "") == world.core.vet("c:1", "fc", None) == ""
+    assert world.core.reason_to_refuse("c:1", "fc", "one") == "other_life"
+    assert (
+        world.core.reason_to_refuse("c:1", "fc", "")
+        == world.core.reason_to_refuse("c:1", "fc", None)
+        == ""
+    )
 
 
 def test_a_leader_takes_nothing_before_the_life_has_its_name(
@@ -321,7 +325,9 @@ def test_a_life_that_an_earlier_release_forgot_gets_its_name_again(
         world.acknowledge("b:1", world.journal.last_index)
         names.append(world.core.roster.current.life)
     assert names[0] == names[1] != ""
-    assert binding(FIRST, {**FOLDERS, "a:1": "of another life"}).life_of_folders != names[0]
+    assert (
+        binding(FIRST, {**FOLDERS, "a:1": "of another life"}).incarnation_from_folders != names[0]
+    )
 
 
 def test_members_of_an_earlier_release_leave_the_name_out_and_it_stays(

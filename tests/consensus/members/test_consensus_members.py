@@ -258,8 +258,10 @@ def test_a7_a_member_with_another_folder_is_not_let_in(make: MakeWorld, guarded:
     world.network.folders = {"a:1": "fa", "b:1": "fb"}
     lead(world)
     world.acknowledge("b:1", world.journal.last_index)
-    assert world.core.vet("b:1", "fb") == world.core.vet("c:1", "new") == ""
-    assert (world.core.vet("b:1", "wiped") == "other_folder") is guarded
+    assert (
+        world.core.reason_to_refuse("b:1", "fb") == world.core.reason_to_refuse("c:1", "new") == ""
+    )
+    assert (world.core.reason_to_refuse("b:1", "wiped") == "other_folder") is guarded
 
 
 BOUND = binding(ABC, {"a:1": "fa", "b:1": "fb", "c:1": "fc"})
@@ -273,11 +275,12 @@ def test_a7_a_wiped_disk_is_not_let_in_by_a_node_that_has_just_started(make: Mak
     """Nothing is applied then; with the wiped one it would be a majority that forgot an entry."""
     world = make(entries=a_log_of(BOUND), term=1)
     assert world.engine.applied_index == 1
-    assert world.core.vet("b:1", "fb") == ""
-    assert world.core.vet("b:1", "wiped") == "folder_in_doubt"  # tried again, not told to end
+    assert world.core.reason_to_refuse("b:1", "fb") == ""
+    # tried again, not told to end
+    assert world.core.reason_to_refuse("b:1", "wiped") == "folder_in_doubt"
     world.connect("c:1")
     world.append("c:1", 1, (2, 1), commit=2)
-    assert world.core.vet("b:1", "wiped") == "other_folder"
+    assert world.core.reason_to_refuse("b:1", "wiped") == "other_folder"
 
 
 def test_a_node_that_comes_back_with_a_new_folder_is_let_in_by_the_log(make: MakeWorld) -> None:
@@ -286,14 +289,14 @@ def test_a_node_that_comes_back_with_a_new_folder_is_let_in_by_the_log(make: Mak
     world = make(entries=a_log_of(BOUND), term=1)
     world.connect("c:1")
     world.append("c:1", 1, (2, 1), (config_entry(gone), 3, 1), commit=2)
-    assert world.core.vet("b:1", "fb") == ""  # the removal may be taken back
-    assert world.core.vet("b:1", "new") == "folder_in_doubt"
+    assert world.core.reason_to_refuse("b:1", "fb") == ""  # the removal may be taken back
+    assert world.core.reason_to_refuse("b:1", "new") == "folder_in_doubt"
     world.append("c:1", 1, (3, 1), (config_entry(back), 4, 1), commit=2)
-    assert world.core.vet("b:1", "new") == ""
-    assert world.core.vet("b:1", "fb") == "folder_in_doubt"
+    assert world.core.reason_to_refuse("b:1", "new") == ""
+    assert world.core.reason_to_refuse("b:1", "fb") == "folder_in_doubt"
     world.append("c:1", 1, (4, 1), commit=4)
-    assert world.core.vet("b:1", "new") == ""
-    assert world.core.vet("b:1", "fb") == "removed"
+    assert world.core.reason_to_refuse("b:1", "new") == ""
+    assert world.core.reason_to_refuse("b:1", "fb") == "removed"
 
 
 def test_a_member_is_known_by_its_folder_only_once_it_answers(make: MakeWorld) -> None:

@@ -101,7 +101,7 @@ async def test_somebody_elses_claim_to_this_nodes_id_is_refused() -> None:
 async def test_a_hello_that_does_not_fit_is_refused(changes: dict[str, Any], reason: str) -> None:
     a, b = free_addresses(2)
     mesh = make_mesh(a, b)
-    mesh.vet = lambda _, folder, life: "removed" if folder == "removed folder" else ""
+    mesh.reason_to_refuse = lambda _, folder, life: "removed" if folder == "removed folder" else ""
     mesh._dial = dials_nobody  # type: ignore[method-assign]
     async with started(mesh):
         reader, writer = await prove(mesh)
@@ -122,7 +122,7 @@ async def test_a_link_ends_when_its_folder_turns_out_to_be_another() -> None:
     one, other = make_mesh(a, b), make_mesh(b, a)
     async with started(one, other):
         await linked(one, other)
-        one.vet = lambda node_id, folder, life: "other_folder"
+        one.reason_to_refuse = lambda node_id, folder, life: "other_folder"
         one.set_peers((b,))
         await until(lambda: any(isinstance(event, Refused) for event in other.inbox))
         assert not one.epoch(b)

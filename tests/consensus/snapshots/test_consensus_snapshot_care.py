@@ -41,7 +41,7 @@ async def test_a_writer_that_hangs_is_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshotter_module, "HUNG_AFTER_S", 0.3)
-    monkeypatch.setattr(snapshotter_module, "LOOK_EVERY_S", 0.05)
+    monkeypatch.setattr(snapshotter_module, "CHECK_INTERVAL_S", 0.05)
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()
         await cluster.commit(*entries(0, 20))

@@ -22,7 +22,7 @@ from cluster.consensus.snapshots.file import (
     validate,
     write_content,
 )
-from cluster.consensus.snapshots.receive import Arrived, SnapshotReceiver
+from cluster.consensus.snapshots.receive import SnapshotReceiver, VerifiedSnapshot
 from cluster.consensus.snapshots.send import SnapshotSender
 from cluster.consensus.snapshots.store import SnapshotStore
 
@@ -346,7 +346,7 @@ class Stream:
         assert sender is not None
         self.sender = sender
         self.target = target
-        self.arrived: list[Arrived] = []
+        self.arrived: list[VerifiedSnapshot] = []
         self.receiver = SnapshotReceiver(
             SnapshotStore(FILES, target, CLUSTER),
             lambda job, done: done(job()),

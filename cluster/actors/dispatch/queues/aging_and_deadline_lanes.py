@@ -215,7 +215,7 @@ class RankedLane(Lane):
         return bisect_left(entries, own, key=rank)
 
 
-def ordered_anew(lane: Lane, order: Order, held: BlockedLanes) -> Lane:
+def reordered(lane: Lane, order: Order, held: BlockedLanes) -> Lane:
     """Return a new lane with the same jobs in the given order."""
     new = new_lane(lane.queue, lane.name, order, held)
     for _, entries in lane.levels:

@@ -63,7 +63,7 @@ class FairShare:
             _, (priority, _, _, group), tenant = first.tenants[0]
             place = served.first(group)
             if place is None:
-                self._go_on(first, tenant, None)
+                self._advance(first, tenant, None)
                 continue
             queue, wanted = place[2].queue, count
             tenant_weight, weight = room.tenant_weight(tenant), room.queue_weight(queue)
@@ -77,7 +77,7 @@ class FairShare:
                 self._queues.charge(queue, ids, weight)
                 taken.append(some)
                 count -= len(some)
-            self._go_on(first, tenant, self._of_group(served, group, held_from))
+            self._advance(first, tenant, self._of_group(served, group, held_from))
         return joined(*taken)
 
     def _first_jobs(self, served: LaneHeaps, held_from: int) -> _First:
@@ -103,7 +103,7 @@ class FairShare:
             return None
         return place[0][0], self._queues.turn(group[1]) if group[1] else 0, place[0], group
 
-    def _go_on(self, first: _First, tenant: str, entry: OfQueue | None) -> None:
+    def _advance(self, first: _First, tenant: str, entry: OfQueue | None) -> None:
         """Update the heaps after the first group had its turn. `entry` is that group's next
         entry."""
         queues = first.queues[tenant]

@@ -21,7 +21,7 @@ from cluster.policy.dispatch.fair_sharing import Shares
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
-LOOKED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
+SCANNED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
 turns = count(1)
 
 
@@ -44,7 +44,7 @@ class KeyQueue(Lane):
         self.urgency = 0.0  # The priority of the first job when the line was last queued.
 
 
-Standing = tuple[HeadKey, int, KeyQueue]
+HeapEntry = tuple[HeadKey, int, KeyQueue]
 
 
 class BlockedLanes:
@@ -55,13 +55,13 @@ class BlockedLanes:
         self.limits: Headroom | None = (
             None  # Equal to `room` while any limit exists, otherwise None.
         )
-        self._waiting: dict[Subject, list[Standing]] = {}
+        self._waiting: dict[Subject, list[HeapEntry]] = {}
         # A heap of times at which rate limits reopen.
         self._opening: list[tuple[int, Subject]] = []
         self.shares: dict[str, Shares] = {}  # By queue, the fair-share accounts of its keys.
         self.keyed: Mapping[int, KeyRow] = {}  # The state's keys by job id.
         self.now_ms = 0  # when this round began
-        self.looks_left = LOOKED_AT_ONCE  # This round's remaining budget for sorting.
+        self.looks_left = SCANNED_AT_ONCE  # This round's remaining budget for sorting.
         self.unsorted: dict[KeyedLane, None] = {}  # Lanes whose jobs must all be sorted into lines.
         # Lanes with requirements that have received a job. None disables tracking.
         self.placed_news: dict[KeyedLane, None] | None = None
@@ -113,7 +113,7 @@ class BlockedLanes:
         """Start a round: reset the budget, continue sorting, and unpark lines whose rate limit
         reopened."""
         self.now_ms = now_ms
-        self.looks_left = LOOKED_AT_ONCE
+        self.looks_left = SCANNED_AT_ONCE
         while self.unsorted and self.looks_left > 0:
             lane = next(iter(self.unsorted))
             if lane.sort():

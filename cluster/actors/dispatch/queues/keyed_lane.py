@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush, heapreplace
 from itertools import chain
 
-from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, ordered_anew
-from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes, KeyQueue, Standing, turns
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
+from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes, HeapEntry, KeyQueue, turns
 from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, due_ms
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import jobs_before, stands_in
@@ -39,7 +39,7 @@ class KeyedLane:
         self._order = held.order(queue) if wants is None else Order()
         self._new = new_lane(queue, name, self._order, held)  # Jobs whose keys are not checked yet.
         self._lines: dict[KeyRow | None, KeyQueue] = {}
-        self._open: list[Standing] = []
+        self._open: list[HeapEntry] = []
         self._counted = 0  # The sum of `counted` over the lines in `_open`.
         self._may = COUNT_MAX  # How many jobs of the first line can start.
         self._stale = 0
@@ -48,12 +48,12 @@ class KeyedLane:
         # In a fair-share queue, lines by their oldest job.
         self._ages: list[tuple[int, int, KeyQueue]] = []
 
-    def share_anew(self) -> None:
+    def reorder_shares(self) -> None:
         """Reorder the lane after its queue's fair-share key or order has changed."""
         self._shared, self._ages = self._held.sharing(self.queue), []
         order = self._held.order(self.queue) if self.wants is None else Order()
         if order != self._order:
-            self._order, self._new = order, ordered_anew(self._new, order, self._held)
+            self._order, self._new = order, reordered(self._new, order, self._held)
         self._held.unsorted.pop(self, None)
         if self._shared is not None and self._new:
             self._held.unsorted[self] = None
@@ -318,7 +318,7 @@ class KeyedLane:
         share_value, room = self._share_value(line), self._held.room
         return room.weight(self._shared[0], share_value) if room is not None and share_value else 1
 
-    def _until(self, line: KeyQueue, following: Standing | None) -> int:
+    def _until(self, line: KeyQueue, following: HeapEntry | None) -> int:
         """Return how many jobs the line can start before it is another line's turn."""
         assert self._shared is not None
         if following is None or following[0][0] != self._open[0][0][0]:

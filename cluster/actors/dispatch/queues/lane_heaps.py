@@ -90,7 +90,7 @@ class LaneHeaps:
                 else:
                     self._full[lane] = None
         if self._places > 2 * len(self._first) + STALE_MIN:
-            self._sort_anew()
+            self._rebuild_heaps()
         return bool(self._first)
 
     def _process_news(self) -> None:
@@ -112,7 +112,7 @@ class LaneHeaps:
             return head
         return head[0], head[1] + self._overtake_window_ms(lane.key, head[0]), head[2]
 
-    def _sort_anew(self) -> None:
+    def _rebuild_heaps(self) -> None:
         """Rebuild the heaps without their stale entries."""
         self._heaps, self._places = {}, len(self._first)
         for place in self._first.values():

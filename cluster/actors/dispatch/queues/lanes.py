@@ -26,7 +26,7 @@ AHEAD = 0.5  # Subtracted from the priority of a resuming function, so that it g
 Entry = Job | Span
 
 
-def moment_of(entry: Entry) -> tuple[int, int]:
+def due_key_of(entry: Entry) -> tuple[int, int]:
     """Return the entry's sort key within a level: (due time, job id)."""
     return entry.run_at_ms, entry.id if isinstance(entry, Job) else entry.at
 
@@ -93,8 +93,8 @@ class Lane:
         """Insert restored jobs of one priority at their old positions. The level is rotated only
         once for all of them, because it may have a million entries."""
         entries, passed = self.level(priority), 0
-        for entry in sorted(returning, key=moment_of):
-            due_ms, job_id = moment = moment_of(entry)
+        for entry in sorted(returning, key=due_key_of):
+            due_ms, job_id = moment = due_key_of(entry)
             before = _count_before(entries, len(entries) - passed, moment)
             entries.rotate(-before)
             last = entries[-1] if before else None
@@ -106,7 +106,7 @@ class Lane:
             passed += before
             end = (due_ms, entry.end) if isinstance(entry, Span) else moment
             while (
-                passed < len(entries) and moment_of(entries[0]) < end and not _is_ready(entries[0])
+                passed < len(entries) and due_key_of(entries[0]) < end and not _is_ready(entries[0])
             ):
                 self._drop_first(entries)  # Stale entries for the same jobs would be out of order.
             entries.append(entry)
@@ -121,8 +121,8 @@ class Lane:
         if not (entries := self.level(priority)):
             return False
         last = entries[-1]
-        latest = (last.run_at_ms, last.end - 1) if isinstance(last, Span) else moment_of(last)
-        return latest > moment_of(entry)
+        latest = (last.run_at_ms, last.end - 1) if isinstance(last, Span) else due_key_of(last)
+        return latest > due_key_of(entry)
 
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
         """Put taken jobs of one priority, given in order, back at the front. They go behind earlier
@@ -274,9 +274,9 @@ def _count_before(entries: deque[Entry], most: int, moment: tuple[int, int]) -> 
     """Count those of the first `most` entries that sort before `moment`. The search starts at the
     front, where indexing a deque is fast."""
     end = 1
-    while end < most and moment_of(entries[end - 1]) < moment:
+    while end < most and due_key_of(entries[end - 1]) < moment:
         end *= 2
-    return bisect_left(entries, moment, end // 2, min(end, most), key=moment_of)
+    return bisect_left(entries, moment, end // 2, min(end, most), key=due_key_of)
 
 
 def _is_ready(entry: Entry) -> bool:

@@ -20,7 +20,7 @@ from cluster.machine.tables import Job, JobEntry
 
 KINDS_AT_ONCE = 1_000  # The batch size for jobs with keys or with many different specs.
 PLAIN_AT_ONCE = 10_000  # The batch size for all other jobs.
-LOOKS = 10  # Without requirements, this many jobs of one entry cost as much as one row.
+CHECKS = 10  # Without requirements, this many jobs of one entry cost as much as one row.
 
 PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may each need a lane.
 
@@ -91,7 +91,7 @@ def have_none(keyed: Mapping[int, KeyRow], entries: Sequence[Arrival]) -> bool:
 def _at_once(entries: Sequence[Arrival], keys: JobKeys) -> int:
     """Return how many of the entries fit into one batch."""
     if keys.jobs and not have_none(keys.jobs, entries):
-        looks = 1 if keys.placed else LOOKS
+        looks = 1 if keys.placed else CHECKS
         weights = accumulate(1 if isinstance(e, Job) else 1 + e.live // looks for e in entries)
         return max(sum(1 for _ in takewhile(KINDS_AT_ONCE.__ge__, weights)), 1)
     if len(entries) <= KINDS_AT_ONCE:

@@ -8,12 +8,12 @@ from itertools import islice
 from math import sqrt
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import RankedLane
-from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, moment_of
+from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, due_key_of
 from cluster.machine.jobs.storage.waiting_job_ranges import Span
 from cluster.machine.tables import Job
 
-LOOKED_AT_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
-LOOKED_AT_ALL_MAX = 6_000  # Entries examined in all levels together.
+SCANNED_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
+SCANNED_TOTAL_MAX = 6_000  # Entries examined in all levels together.
 HALF_LIFE_MS = 60_000
 WHOLE_MS = HALF_LIFE_MS / 0.693  # The total weight of all past time under exponential decay.
 PACES_MAX = 10_000  # Bounds the table, because users choose queue and task names.
@@ -25,7 +25,7 @@ MEDIAN, LATE = 0.0, 1.2816  # The z-scores of the 50th and 90th percentiles.
 def jobs_before(lane: Lane, job: Job) -> int:
     """Count the lane's jobs that start before this one. The count is exact for a short lane."""
     count = 0
-    most = min(LOOKED_AT_MAX, LOOKED_AT_ALL_MAX // max(len(lane.levels), 1))
+    most = min(SCANNED_MAX, SCANNED_TOTAL_MAX // max(len(lane.levels), 1))
     for priority, entries in lane.levels:
         at = _index(lane, priority, entries, job)
         last = entries[at - 1] if at else None
@@ -40,7 +40,7 @@ def stands_in(lane: Lane, job: Job) -> bool:
     """Return whether a job that was in the lane still is, given that jobs leave only at the
     front."""
     entries = lane.level(job.kind.spec.priority)
-    return bool(entries) and moment_of(entries[0]) <= (job.run_at_ms, job.id)
+    return bool(entries) and due_key_of(entries[0]) <= (job.run_at_ms, job.id)
 
 
 def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
@@ -49,7 +49,7 @@ def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
         return lane.at_of(priority, entries, job)
     if priority != job.kind.spec.priority:
         return len(entries) if priority < job.kind.spec.priority else 0
-    return bisect_left(entries, (job.run_at_ms, job.id), key=moment_of)
+    return bisect_left(entries, (job.run_at_ms, job.id), key=due_key_of)
 
 
 def _jobs(entries: deque[Entry], before: int, most: int) -> int:

@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol, TypeVar
 from weakref import ref
 
-from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, ordered_anew
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
 from cluster.actors.dispatch.queues.fair_share import FairShare, correct
 from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, oldest_by_queue
@@ -57,7 +57,7 @@ Needs = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requ
 Level = tuple[tuple[str, str], Needs, int]  # ((queue, task), the kind of lane, priority)
 
 KEPT_MIN = 100
-LOOKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
+CHECKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
 
 LaneKey = tuple[str, str]
 T = TypeVar("T")
@@ -90,7 +90,7 @@ def by_level(entries: Sequence[JobEntry], keyed: Mapping[int, KeyRow]) -> dict[L
     return found
 
 
-def all_by_moment(state: State) -> Iterator[list[JobEntry]]:
+def all_by_due_time(state: State) -> Iterator[list[JobEntry]]:
     """Yield all ready entries by due time and id. Many small sorts replace one large sort, which
     would hold the GIL for too long."""
     by_moment, jobs = defaultdict[int, list[JobEntry]](list), state.tables.jobs
@@ -129,7 +129,7 @@ class RequirementLanes(dict[Wants, KeyedLane]):
         if self._gone > self._gone_max and not self._unseen:
             self._gone = self._left = 0
             self._unseen = [*self.values()]
-        looks = LOOKS_AT_ONCE
+        looks = CHECKS_AT_ONCE
         while self._unseen and looks > 0:
             lane = self._unseen.pop()
             looks -= 1 + sum(map(len, lane.lines()))
@@ -272,8 +272,8 @@ class ReadyQueues:
             new._held.room, self._held = self._held.room, new._held
             self._refresh_limits()
             for lane in self._all_keyed():
-                lane.share_anew()
-            self._order_anew()
+                lane.reorder_shares()
+            self._reorder()
             self.version += 1
 
         return adopt
@@ -285,7 +285,7 @@ class ReadyQueues:
         self._controls.load(state.tables.controls.rows())
         self._keys, self._functions = state.tables.job_keys, state.tables.functions
         self._held.keyed = self._keys.jobs
-        for entries in all_by_moment(state):
+        for entries in all_by_due_time(state):
             self._add(entries)
 
     def feed(self, effects: Effects) -> None:
@@ -322,17 +322,17 @@ class ReadyQueues:
                 self._held.open_all(limit.name)
             if limit.kind == "queue":
                 for lane in self._all_keyed(limit.name):
-                    lane.share_anew()
-                self._order_anew(limit.name)
+                    lane.reorder_shares()
+                self._reorder(limit.name)
             elif limit.kind == "tenant":  # Deleting a tenant also deletes its queues' limits.
-                self._order_anew()
+                self._reorder()
 
-    def _order_anew(self, queue: str = "") -> None:
+    def _reorder(self, queue: str = "") -> None:
         """Reorder the lanes of one queue, or of all queues, whose ordering options have changed."""
         for lane in list(self._lanes.of_queue(queue) if queue else self._lanes.values()):
             order, old = self._held.order(lane.queue), getattr(lane, "order", NO_ORDER)
             if order != old:
-                new = self._lanes[lane.key] = ordered_anew(lane, order, self._held)
+                new = self._lanes[lane.key] = reordered(lane, order, self._held)
                 new.news = self._news
                 self.version += 1
 

@@ -29,7 +29,7 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.jobs.many.bulk_cancel_retry_status import items_of
 from cluster.api.jobs.many.replay_payload_patch import replay_merged
 from cluster.api.jobs.many.selection import Selection, seen_by_ids
-from cluster.api.jobs.write_route_helpers import MANY_PATIENCE_S, propose_in_parts
+from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import Opened, open_undo
 from cluster.machine import views
 from cluster.machine.commands import PurgeDead
@@ -140,7 +140,7 @@ async def _bulk_answer(
     "Run dead letters again, optionally changed",
     need=OPERATE_QUEUE,
     once=True,
-    patience_s=MANY_PATIENCE_S,
+    patience_s=BULK_TIMEOUT_S,
 )
 async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     services, request = call.services, call.body
@@ -166,7 +166,7 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     "Purge dead letters; they stay in the job history",
     need=OPERATE_QUEUE,
     once=True,
-    patience_s=MANY_PATIENCE_S,
+    patience_s=BULK_TIMEOUT_S,
 )
 async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:
     services = call.services

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from cluster.api.errors import ProblemError
-from cluster.api.http.chunked_json import PIECE_BYTES, read_in_pieces
+from cluster.api.http.chunked_json import CHUNK_BYTES, read_in_chunks
 from cluster.api.http.json_item_count import has_far_more, has_more
 from cluster.api.http.request_body_decoding import (
     MSGPACK_TYPES,
@@ -41,7 +41,7 @@ from quorate.wire.jobs import JobRequest
 BATCH_JOBS_MAX = 10_000
 EXPLAINED_MAX = 100  # Hints are slow to compute, so later errors get none.
 
-LONG_BYTES = 2 * PIECE_BYTES  # a shorter body is decoded at once
+LONG_BYTES = 2 * CHUNK_BYTES  # a shorter body is decoded at once
 TAIL_BYTES = 4 << 10  # how much of the body's end is searched for the closing bracket
 BEGINNING_BYTES = 4 << 10  # how much of a job is searched for its name
 BYTES_AT_ONCE, JOB_COSTS_BYTES = 64 << 10, 1 << 10  # work between yields
@@ -121,7 +121,7 @@ _decode_job = msgspec.json.Decoder(JobRequest).decode
 _decode_raw_list = msgspec.json.Decoder(list[Raw]).decode
 _decode_line = msgspec.json.Decoder(_Line).decode
 _decode_raw_object = msgspec.json.Decoder(_RawBatch).decode
-_decode_alike = msgspec.json.Decoder(_HomogeneousBody).decode
+_decode_homogeneous_body = msgspec.json.Decoder(_HomogeneousBody).decode
 _USUAL_OBJECT = re.compile(rb'\s*+\{\s*+"jobs"')
 _JOB = re.compile(rb'\{(?:(?!"jobs").)*?"(?:name|command)"', re.DOTALL)
 _LIST = re.compile(rb"\s*+\[\s*+")
@@ -168,7 +168,7 @@ def _decode_homogeneous(raw: bytes) -> CompactBatch:
             "send them as a plain list",
         )
     try:
-        found = _decode_alike(raw)
+        found = _decode_homogeneous_body(raw)
         common = bytes(found.like)
         if len(common) <= COMMON_BYTES_MAX:
             (head,) = _decode_list(b"[%b]" % common)
@@ -205,7 +205,7 @@ def _document(raw: bytes, job_bytes_max: int) -> Steps[tuple[Items, str]]:
     if (yield from has_far_more(raw, BATCH_JOBS_MAX)):
         raise _too_many(jobs.pointer)
     if len(raw) > LONG_BYTES and (place := _place_of_list(raw, bare)) is not None:
-        yield from read_in_pieces(raw, *place, jobs.read_list)
+        yield from read_in_chunks(raw, *place, jobs.read_list)
         return jobs.items, jobs.pointer
     try:
         if bare:
@@ -257,10 +257,10 @@ def _lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
         raise _too_many("")
     items: Items = []
     with suppress(msgspec.DecodeError, RecursionError):
-        for piece in _whole_lines(raw):
-            if len(piece) > job_bytes_max:
+        for chunk in _whole_lines(raw):
+            if len(chunk) > job_bytes_max:
                 break
-            items += _decode_lines(piece)
+            items += _decode_lines(chunk)
             yield
         else:
             return items
@@ -284,7 +284,7 @@ def _whole_lines(raw: bytes) -> Iterator[bytes]:
     """Splits the body into chunks at line ends."""
     at = 0
     while at < len(raw):
-        end = raw.find(b"\n", at + PIECE_BYTES) if len(raw) > LONG_BYTES else -1
+        end = raw.find(b"\n", at + CHUNK_BYTES) if len(raw) > LONG_BYTES else -1
         end = len(raw) if end < 0 else end
         yield raw[at:end]
         at = end

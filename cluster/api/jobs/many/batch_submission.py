@@ -14,12 +14,19 @@ from aiohttp import web
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.role_permissions import SUBMIT_JOBS
-from cluster.api.endpoint_framework import BODY_BYTES_MAX, Also, Call, Query, Routes, respond
+from cluster.api.endpoint_framework import (
+    BODY_BYTES_MAX,
+    Call,
+    ExtraResponse,
+    Query,
+    Routes,
+    respond,
+)
 from cluster.api.errors import ProblemError
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import refusals, wanted_by
-from cluster.api.jobs.attach_keys_and_metadata import Said
+from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.job_dependencies import UnknownJobs
 from cluster.api.jobs.many.batch_body import check_count, decode_batch
@@ -74,9 +81,11 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
     answer=BatchAnswer,
     status=201,
     also=(
-        Also(201, BatchMinimal, "With `Prefer: return=minimal`: only the first and last id"),
-        Also(207, BatchAnswer, "Some jobs were refused; `errors` lists them"),
-        Also(
+        ExtraResponse(
+            201, BatchMinimal, "With `Prefer: return=minimal`: only the first and last id"
+        ),
+        ExtraResponse(207, BatchAnswer, "Some jobs were refused; `errors` lists them"),
+        ExtraResponse(
             207,
             BatchMinimal,
             "Some jobs were refused, and the request had `Prefer: return=minimal`",
@@ -230,7 +239,7 @@ def _answer(
     return respond(body, status, headers or None)
 
 
-def _unmet(services: Services, result: Submitted, keys: Sequence[Said]) -> list[str]:
+def _unmet(services: Services, result: Submitted, keys: Sequence[KeysOrNotes]) -> list[str]:
     """Returns warnings about requirements that no worker meets, from one job per distinct set."""
     if KeySet not in map(type, keys):
         return []

@@ -31,7 +31,7 @@ from cluster.api.jobs.many.selection import (
     seen_by_ids,
 )
 from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
-from cluster.api.jobs.write_route_helpers import MANY_PATIENCE_S, PART_JOBS, propose_in_parts
+from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, PART_JOBS, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
@@ -122,7 +122,7 @@ async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list
     "Cancel many jobs",
     need=SUBMIT_QUEUE,
     once=lambda body: body.filter is not None,
-    patience_s=MANY_PATIENCE_S,
+    patience_s=BULK_TIMEOUT_S,
 )
 async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     services = call.services
@@ -144,7 +144,7 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     "Run many failed jobs again",
     need=SUBMIT_QUEUE,
     once=True,
-    patience_s=MANY_PATIENCE_S,
+    patience_s=BULK_TIMEOUT_S,
 )
 async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
     services = call.services

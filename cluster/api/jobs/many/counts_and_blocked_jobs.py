@@ -22,8 +22,8 @@ from cluster.api.jobs.description_and_metadata import search_of
 from cluster.api.jobs.lookup_and_listing import kinds_of, live_ids
 from cluster.machine import views
 from cluster.machine.views import JobFilter
-from cluster.machine.workers.requirement_checks import Places
-from cluster.policy.dispatch import Facts, shut
+from cluster.machine.workers.requirement_checks import RequirementChecker
+from cluster.policy.dispatch import Facts, blocking_gates
 from quorate.wire.bulk_operations import CountAnswer, HeldAnswer, HeldJobs
 
 routes = Routes("jobs")
@@ -95,10 +95,10 @@ async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
             continue
         facts = views.gate_facts(state, lane.queue, lane.name)
         known = Facts(facts.is_queue_paused, facts.is_name_paused, facts.is_offered)
-        reason = next(shut(known), None)
+        reason = next(blocking_gates(known), None)
         if reason is not None:
             found.append(HeldJobs(shown(lane.queue), lane.name, reason, len(lane)))
-    places: dict[tuple[str, str], Places] = {}
+    places: dict[tuple[str, str], RequirementChecker] = {}
     for placed in list(services.ready.all_placed()):
         await slices.step()
         if placed.wants is None or placed.head() is None or not who.sees(placed.queue):
@@ -106,7 +106,7 @@ async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
         if not views.gate_facts(state, *placed.key).is_offered:
             continue  # already reported with the lanes above
         if placed.key not in places:
-            places[placed.key] = Places(state, *placed.key)
+            places[placed.key] = RequirementChecker(state, *placed.key)
         if places[placed.key].find(placed.wants)[0]:
             ready = sum(map(len, placed.lines()))
             found.append(HeldJobs(shown(placed.queue), placed.name, "no_worker", ready))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from cluster.api.access.principals import WHO
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.attach_keys_and_metadata import Said
+from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import take_notes
 from cluster.api.jobs.keys_and_worker_requirements import are_plain, is_keyed, take_keys
 from cluster.machine.base.yielding_generators import Steps
@@ -38,7 +38,7 @@ class Grouped:
         self.heads: list[JobRequest] = []
         self.accepted: Sequence[int] = ()
         self.errors: dict[int, ProblemError] = {}
-        self.keys: dict[int, Said] = {}
+        self.keys: dict[int, KeysOrNotes] = {}
 
 
 def cache_last_spec(make: MakeGroup) -> MakeGroup:

@@ -1,4 +1,5 @@
-"""The input of a forecast. Its objects refer to each other by their index in the `Outlook` lists.
+"""The input of a forecast. Its objects refer to each other by their index in the `ModelInput`
+lists.
 
 Times are in milliseconds from the start of the forecast, and negative for the past.
 """
@@ -52,13 +53,13 @@ class Kind(Struct, frozen=True):
     pools: tuple[int, ...] = ()
     limits: tuple[tuple[int, int], ...] = ()  # (limit, cost of one start)
     gate: str = ""
-    tenant: int = -1  # index in `Outlook.shares`; -1: no fair sharing
+    tenant: int = -1  # index in `ModelInput.shares`; -1: no fair sharing
     share: int = -1
     again: float = 0.0
     pause_ms: float = 0.0
 
 
-class Lot(Struct, frozen=True):
+class JobCohort(Struct, frozen=True):
     """A number of jobs of one kind that become due at the same time."""
 
     kind: int
@@ -95,14 +96,14 @@ class Part(Struct):
     is_prompt: bool = False
 
 
-class Outlook(Struct):
+class ModelInput(Struct):
     """The complete input of a forecast, which covers the next `horizon_ms`."""
 
     horizon_ms: float
     kinds: list[Kind]
     pools: list[Pool]
     limits: list[Limit]
-    lots: list[Lot]
+    lots: list[JobCohort]
     running: list[Running]
     parts: list[Part]
     shares: list[Share]

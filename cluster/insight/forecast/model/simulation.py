@@ -1,4 +1,4 @@
-"""The simulation loop of a forecast, which advances an `Outlook` in fixed time steps.
+"""The simulation loop of a forecast, which advances a `ModelInput` in fixed time steps.
 
 A step is about a thousandth of the horizon, and may contain many short jobs or a small part of a
 long one. So slots are fractional: a job that takes a step and a half occupies one slot, then half
@@ -16,7 +16,7 @@ from itertools import accumulate
 from msgspec import Struct
 
 from .completion_time import Begun, last_end, later, twice, varies
-from .model_input import ENDLESS, Kind, Limit, Outlook, Part, Running
+from .model_input import ENDLESS, Kind, Limit, ModelInput, Part, Running
 
 STEPS_MAX, STEPS_MIN = 1_440, 240
 WORK_MAX = 250_000  # budget for steps times kinds, which takes a second or two
@@ -126,13 +126,13 @@ class _Line:
         return found
 
 
-def run(outlook: Outlook, more_slots: dict[int, int] | None = None) -> Answer:
+def run(outlook: ModelInput, more_slots: dict[int, int] | None = None) -> Answer:
     """Run a forecast. `more_slots` adds slots to pools, by index, and may be negative."""
     return _Simulation(outlook, more_slots or {}).run()
 
 
 class _Simulation:
-    def __init__(self, outlook: Outlook, more_slots: dict[int, int]) -> None:
+    def __init__(self, outlook: ModelInput, more_slots: dict[int, int]) -> None:
         self._outlook = outlook
         self._steps = max(min(WORK_MAX // (len(outlook.kinds) + 1), STEPS_MAX), STEPS_MIN)
         self._step_ms = outlook.horizon_ms / self._steps

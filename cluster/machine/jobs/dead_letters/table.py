@@ -350,7 +350,7 @@ def revive(
         job_end_watchers.revived(state, job.id)
 
 
-def go_on(state: State, job_id: int, effects: Effects) -> bool:
+def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:
     """Retry a dead letter that has a step journal, because a new job would repeat those steps.
     Returns False if there is no such dead letter or its unique key is taken."""
     dead = state.tables.dead.get(job_id)

@@ -109,13 +109,13 @@ def _wait_ms(state: State, group: JobGroup) -> int:
 
 
 def _defer(state: State, job: Job, group: JobGroup, effects: Effects) -> None:
-    """Defer a debounced job to the new due time, at most `put_off_ms` after its first
+    """Defer a debounced job to the new due time, at most `deferred_ms` after its first
     submission."""
     due_ms = group.run_at_ms
     if due_ms == lifecycle.FOR_JOBS_MS:
         return  # a job that needs locks keeps the time of its first submission
-    if group.put_off_ms:
-        due_ms = min(due_ms, job.created_ms + group.put_off_ms)
+    if group.deferred_ms:
+        due_ms = min(due_ms, job.created_ms + group.deferred_ms)
     dependents = state.tables.dependents
     waits = dependents.of(job.id)
     if waits is not None and waits.count > 1:

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import same_length
 from cluster.machine.limits.table import Kind, Name, Subject
-from cluster.machine.workers.job_requirements import Bookings, Wants
+from cluster.machine.workers.job_requirements import ResourceReservations, Wants
 from cluster.schedule_timing_types import Count
 from quorate.wire.parsing import size_limits as limits
 
@@ -194,7 +194,7 @@ class JobKeys:
     def __init__(self) -> None:
         self.jobs: dict[int, KeyRow] = {}
         self.freed: list[KeyUsage | Subject] = []  # within a batch: what has capacity again
-        self.bookings = Bookings()  # reserved worker resources
+        self.reservations = ResourceReservations()  # reserved worker resources
         self.placed = 0  # the number of key sets with worker requirements
         self._values: dict[str, Values] = {}
         self._sets: dict[At, SetRow] = {}
@@ -341,7 +341,7 @@ class JobKeys:
     def begin(self, row: KeyRow, worker_id: int) -> None:
         """Count a starting attempt under its keys, and reserve its worker resources."""
         if row.wants is not None:
-            self.bookings.book(worker_id, row.wants, +1)
+            self.reservations.reserve(worker_id, row.wants, +1)
         for place in row.places:
             place.running += 1
 
@@ -351,7 +351,7 @@ class JobKeys:
         if row is None:
             return
         if row.wants is not None:
-            self.bookings.book(worker_id, row.wants, -1)
+            self.reservations.reserve(worker_id, row.wants, -1)
         for place in row.places:
             place.running -= 1
         self.freed += row.places
@@ -368,7 +368,7 @@ class JobKeys:
                 freed.append(row)
             else:
                 if row.wants is not None:
-                    self.bookings.book(job.worker_id, row.wants, -1)
+                    self.reservations.reserve(job.worker_id, row.wants, -1)
                 for place in row.places:
                     place.running -= 1
                 freed += row.places

@@ -39,7 +39,7 @@ from cluster.machine.jobs.links.commands import (
     SubmitLinked,
 )
 from cluster.machine.jobs.links.job_end_watchers import HEAR_AT_ONCE, Watcher, on_end, on_purge
-from cluster.machine.jobs.links.priority_inheritance import HURRIED_MAX, hurry
+from cluster.machine.jobs.links.priority_inheritance import PRIORITY_RAISES_MAX, raise_priority
 from cluster.machine.jobs.links.tables import (
     CALLBACKS,
     DEPENDENTS,
@@ -104,9 +104,9 @@ def submit_linked(
         if ids:
             _link(state, group, ids, effects)
             waited_for = state.tables.dependents.open_of(ids[0])
-            if waited_for and hurried < HURRIED_MAX:
-                left, urgency = HURRIED_MAX - hurried, group.spec.priority
-                hurried += hurry(state, waited_for, urgency, effects, left)
+            if waited_for and hurried < PRIORITY_RAISES_MAX:
+                left, urgency = PRIORITY_RAISES_MAX - hurried, group.spec.priority
+                hurried += raise_priority(state, waited_for, urgency, effects, left)
                 yield
     return result
 

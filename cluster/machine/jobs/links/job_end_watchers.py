@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
     from cluster.machine.state import State
 
-TOLD_AT_ONCE = 100
+NOTIFIED_AT_ONCE = 100
 
 
 class Watcher(NamedTuple):
@@ -136,7 +136,7 @@ def notify_watchers(state: State, finished: Finished, effects: Effects) -> Steps
         steps = END_HANDLERS[watcher.kind](state, watcher, finished, effects)
         if steps is not None:
             yield from steps
-        if count % TOLD_AT_ONCE == 0:
+        if count % NOTIFIED_AT_ONCE == 0:
             yield
 
 

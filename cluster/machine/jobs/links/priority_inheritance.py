@@ -22,11 +22,15 @@ POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")
 PENDING = frozenset((lifecycle.SCHEDULED, lifecycle.READY, lifecycle.RETRYING))
 MOMENT_MS = 200
-HURRIED_MAX = 1_000  # jobs per command; each costs as much as a `ChangeJob`
+PRIORITY_RAISES_MAX = 1_000  # jobs per command; each costs as much as a `ChangeJob`
 
 
-def hurry(
-    state: State, job_ids: Iterable[int], priority: int, effects: Effects, most: int = HURRIED_MAX
+def raise_priority(
+    state: State,
+    job_ids: Iterable[int],
+    priority: int,
+    effects: Effects,
+    most: int = PRIORITY_RAISES_MAX,
 ) -> int:
     """Raise these jobs and their transitive dependencies to `priority`, nearest first. Returns how
     many jobs changed, which is at most `most`."""

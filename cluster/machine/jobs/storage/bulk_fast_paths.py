@@ -36,7 +36,7 @@ from cluster.machine.jobs.storage.snapshot_columns import spread
 from cluster.machine.jobs.storage.table import JobEntry, JobTable
 from cluster.machine.jobs.storage.waiting_job_ranges import Run
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DEADLINE, DUE, EXPIRE
-from cluster.machine.undo.before_image import Former, due_again_ms
+from cluster.machine.undo.before_image import BeforeImage, due_again_ms
 from cluster.machine.undo.log import PAGE_BYTES
 from cluster.timerwheel import Timer
 
@@ -65,18 +65,18 @@ def create(state: State, like: Job, payloads: list[bytes], effects: Effects) -> 
     jobs, kind, made = state.tables.jobs, like.kind, list[JobEntry]()
     shared, lengths = (like.state, like.created_ms, like.run_at_ms), [*map(len, payloads)]
     for start, end in pairwise(blocks.cuts(lengths)):
-        ids, piece = range(like.id + start, like.id + end), payloads[start:end]
+        ids, chunk = range(like.id + start, like.id + end), payloads[start:end]
         if len(ids) >= blocks.BLOCK_JOBS_MIN:
             if state.uses_fast_paths:
                 ends = slices.ends_of(lengths[start:end])
-                block = Block(ids[0], kind, b"".join(piece), ends, *shared, len(ids), len(ids))
+                block = Block(ids[0], kind, b"".join(chunk), ends, *shared, len(ids), len(ids))
                 jobs.add_block(block)
                 made.append(block)
                 continue
             if like.state == lifecycle.READY:
                 at = len(effects.jobs_ready) + len(made)
                 state.ready_in_bulk.update(range(at, at + len(ids)))
-        rows = [Job(job_id, kind, text, *shared) for job_id, text in enumerate(piece, ids[0])]
+        rows = [Job(job_id, kind, text, *shared) for job_id, text in enumerate(chunk, ids[0])]
         jobs.add_all(ids, rows)
         made += rows
     return made
@@ -217,7 +217,8 @@ def _start_run(
 
 
 class _StartedRun(Struct, frozen=True, gc=False):
-    """A lazy entry of `Began` for jobs of one slice, whose rows are built only on demand."""
+    """A lazy entry of `StartedAttempts` for jobs of one slice, whose rows are built only on
+    demand."""
 
     jobs: JobTable
     some: Slice
@@ -419,7 +420,7 @@ def _record_for_undo(state: State, job_ids: list[int], runs: list[Run]) -> bool:
         letter.job.timer = block.timer
     times = [len(ids) for _, ids in runs]
     columns = for_many(columns_of(letters), times, job_ids, payloads)
-    log.write("cancelled", Former(columns, _needs(state.tables.job_keys.jobs, job_ids)))
+    log.write("cancelled", BeforeImage(columns, _needs(state.tables.job_keys.jobs, job_ids)))
     return True
 
 
@@ -485,12 +486,12 @@ def discard(state: State, block: Block) -> list[int]:
 # -- undoing a cancellation ------------------------------------------------------------------------
 
 
-def can_restore(state: State, former: Former) -> bool:
+def can_restore(state: State, former: BeforeImage) -> bool:
     """Return whether `restore` would accept this page of the undo log."""
     return bool(_cancelled_runs(state, former))
 
 
-def restore(state: State, former: Former, effects: Effects) -> list[int]:
+def restore(state: State, former: BeforeImage, effects: Effects) -> list[int]:
     """Restore all jobs of a page as blocks and return their ids."""
     runs = _cancelled_runs(state, former)
     for run in runs:
@@ -520,7 +521,7 @@ class _Cancelled(NamedTuple):
     run_at_ms: int
 
 
-def _cancelled_runs(state: State, former: Former) -> list[_Cancelled]:
+def _cancelled_runs(state: State, former: BeforeImage) -> list[_Cancelled]:
     """Group a page's jobs into runs, by id. Return [] if any needs the plain path."""
     tables, jobs = state.tables, former.letters.jobs
     count = len(jobs.ids)
@@ -582,7 +583,7 @@ def _report_undone(block: Block, run: _Cancelled, finished_ms: int, effects: Eff
 
 
 def restore_rows(
-    state: State, former: Former, letters: Sequence[DeadJob], effects: Effects
+    state: State, former: BeforeImage, letters: Sequence[DeadJob], effects: Effects
 ) -> bool:
     """Restore cancelled jobs without side-table data as rows. They must be sorted by id."""
     tables, jobs = state.tables, [letter.job for letter in letters]

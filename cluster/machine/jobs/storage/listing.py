@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 PROBES_MAX = 10_000
 PORTION = 1_000
-LOOKS_MAX = 10_000  # rows that may be scanned without yielding
+SCANNED_MAX = 10_000  # rows that may be scanned without yielding
 
 
 class Kinds:
@@ -101,7 +101,7 @@ def job_ids(
     before_id: int,
     limit: int,
     kinds: Kinds | None = None,
-    looks: int | None = LOOKS_MAX,
+    looks: int | None = SCANNED_MAX,
 ) -> list[int] | None:
     """Return matching live job ids below `before_id` (0: no bound), newest first. Returns None if
     more than `looks` rows would have to be scanned; use `job_ids_in_steps` then."""

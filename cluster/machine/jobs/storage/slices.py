@@ -144,11 +144,11 @@ def packed(
 ) -> tuple[bytes, Ends]:
     """Return a blob and offsets with only the payloads in these index ranges. All others become
     empty."""
-    lengths, pieces = [0] * (len(ends) - 1), list[bytes]()
+    lengths, chunks = [0] * (len(ends) - 1), list[bytes]()
     for start, end in runs:
-        pieces.append(blob[ends[start] - skipped : ends[end] - skipped])
+        chunks.append(blob[ends[start] - skipped : ends[end] - skipped])
         lengths[start:end] = lengths_of(ends[start : end + 1])
-    return b"".join(pieces), ends_of(lengths)
+    return b"".join(chunks), ends_of(lengths)
 
 
 def cut(blob: bytes, ends: Ends, skipped: int = 0) -> Iterable[bytes]:

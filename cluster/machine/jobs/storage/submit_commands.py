@@ -40,7 +40,7 @@ class JobGroup(Struct, array_like=True, frozen=True, gc=False):
             same_length(self.payloads, self.unique_keys)
 
     @property
-    def put_off_ms(self) -> int:
+    def deferred_ms(self) -> int:
         return self.unique_ttl_ms if self.on_conflict == ON_CONFLICT_AFTER else 0
 
     @property

@@ -1,7 +1,7 @@
 """Lets the ready queues and the dispatcher refer to many waiting jobs without a row for each.
 
 A row per job would cost more than the assignment itself, and is rarely needed. A `Span` stands for
-jobs that wait in a queue, and `Taken` for jobs that the dispatcher has taken from it.
+jobs that wait in a queue, and `TakenJobs` for jobs that the dispatcher has taken from it.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class Span:
             left -= until - first
             self.at = until
         self.live -= count - left
-        return taken_of(runs, is_of_many) if block.extra is None else [*Taken(runs)]
+        return taken_of(runs, is_of_many) if block.extra is None else [*TakenJobs(runs)]
 
     def parts(self, key: Callable[[int], T]) -> Iterator[tuple[T, Span]]:
         """Split the span into runs of jobs with the same `key`. Yield each value with its run."""
@@ -118,7 +118,7 @@ class Run(NamedTuple):
     ids: range
 
 
-class Taken(Sequence[Job]):
+class TakenJobs(Sequence[Job]):
     """A lazy sequence of taken jobs. Iterating before the assignment materialises their rows, which
     the jobs then keep. After the assignment, use `rows`."""
 
@@ -157,7 +157,7 @@ class Taken(Sequence[Job]):
             found.append(Run(block, some))
             start += len(some)
             at += 1
-        return Taken(found)
+        return TakenJobs(found)
 
     def ids(self) -> list[int]:
         return [*chain.from_iterable(self.runs)]
@@ -182,23 +182,23 @@ class Taken(Sequence[Job]):
 
 
 def taken_of(runs: Sequence[Run], is_of_many: bool) -> Sequence[Job]:
-    """Return the runs as a lazy `Taken`, or as rows if they are short. A single short run at the
-    edge of a large batch stays lazy, because rows would force the whole batch into rows."""
+    """Return the runs as a lazy `TakenJobs`, or as rows if they are short. A single short run at
+    the edge of a large batch stays lazy, because rows would force the whole batch into rows."""
     is_edge = is_of_many and len(runs) == 1
     if not is_edge and sum([len(run.ids) for run in runs]) < SLICE_JOBS_MIN * len(runs):
         return [job for run in runs for job in run.block.show(run.ids)]
     for run in runs:
         run.block.lent = max(run.block.lent, run.ids.stop)
-    return Taken(runs)
+    return TakenJobs(runs)
 
 
 def ids_of(jobs: Sequence[Job]) -> list[int]:
-    return jobs.ids() if isinstance(jobs, Taken) else [job.id for job in jobs]
+    return jobs.ids() if isinstance(jobs, TakenJobs) else [job.id for job in jobs]
 
 
 def rows_of(jobs: Sequence[Job], state: State) -> Sequence[Job]:
-    """Return the rows of any sequence of taken jobs. See `Taken.rows`."""
-    return jobs.rows(state) if isinstance(jobs, Taken) else jobs
+    """Return the rows of any sequence of taken jobs. See `TakenJobs.rows`."""
+    return jobs.rows(state) if isinstance(jobs, TakenJobs) else jobs
 
 
 def joined(*parts: Sequence[Job]) -> Sequence[Job]:
@@ -208,7 +208,7 @@ def joined(*parts: Sequence[Job]) -> Sequence[Job]:
     some = [part for part in parts if part]
     if len(some) == 1:
         return some[0]
-    taken = [part for part in some if isinstance(part, Taken)]
+    taken = [part for part in some if isinstance(part, TakenJobs)]
     if len(taken) == len(some):
-        return Taken([run for part in taken for run in part.parts])
+        return TakenJobs([run for part in taken for run in part.parts])
     return [*chain.from_iterable(some)]

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from cluster.machine.base.feature_levels import ISOLATION, RELAYS
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.event_backlogs import AskedTopics, Backlogs
@@ -27,7 +27,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
             yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="function",
     level=RELAYS,
     later={ISOLATION: (Backlogs, AskedTopics)},

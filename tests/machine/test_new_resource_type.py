@@ -1,4 +1,5 @@
-"""A new noun takes one module and one line: a copy of the machine gets both, and tries it."""
+"""A new resource type takes one module and one line: a copy of the machine gets both, and tries
+it."""
 
 from __future__ import annotations
 
@@ -19,17 +20,19 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 
 
-def test_one_module_and_one_line_make_a_noun(tmp_path: Path) -> None:
+def test_one_module_and_one_line_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "cluster"
     shutil.copytree(ROOT / "cluster", copy, ignore=shutil.ignore_patterns("__pycache__"))
-    noun = (HERE / "a_new_noun.py").read_text(encoding="utf-8")
-    free = re.sub(r"tag=13(\d)", lambda tag: f"tag={max(c.TAGS) + 1 + int(tag[1])}", noun)
+    resource_type = (HERE / "example_resource_type.py").read_text(encoding="utf-8")
+    free = re.sub(r"tag=13(\d)", lambda tag: f"tag={max(c.TAGS) + 1 + int(tag[1])}", resource_type)
     (copy / "machine" / "snippets.py").write_text(free, encoding="utf-8")
-    nouns = copy / "machine" / "nouns.py"
-    nouns.write_text(nouns.read_text().replace("MODULES = (\n", 'MODULES = (\n    "snippets",\n'))
-    shutil.copy(HERE / "new_noun_story.py", tmp_path)
+    resource_types = copy / "machine" / "resource_types.py"
+    resource_types.write_text(
+        resource_types.read_text().replace("MODULES = (\n", 'MODULES = (\n    "snippets",\n')
+    )
+    shutil.copy(HERE / "new_resource_type_story.py", tmp_path)
     ended = subprocess.run(
-        [sys.executable, "new_noun_story.py"],
+        [sys.executable, "new_resource_type_story.py"],
         cwd=tmp_path, env={**os.environ, "PYTHONPATH": f"{tmp_path}:{ROOT}"},
         capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip

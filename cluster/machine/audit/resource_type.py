@@ -4,9 +4,9 @@ from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.tenant_retention import AuditShares
 from cluster.machine.audit.trail import Audit, NoteAct, Signed
 from cluster.machine.base.feature_levels import HOLDS, SHARING
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="audit",
     level=SHARING,
     later={HOLDS: (AuditShares, AuditDefinitions)},

@@ -1,11 +1,12 @@
-"""Snippets: texts with a name. What a new noun takes in the machine, see `test_new_noun`."""
+"""Snippets: texts with a name. What a new resource type takes in the machine, see
+`test_new_resource_type`."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import HOLDS
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_noun
+from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
 from cluster.schedule_timing_types import Count, Ms
 
 
@@ -30,6 +31,6 @@ class Snippets(NamedRows[Snippet]):
     rows_max, rows_share = 3, 1
 
 
-NOUN = named_noun(
+RESOURCE_TYPE = named_resource_type(
     "snippet", HOLDS + 1, Snippets, PutSnippet, DeleteSnippet, sealed={PutSnippet: ("text",)}
 )

@@ -1,4 +1,5 @@
-"""Defines `Noun`, the declaration of a replicated resource type such as jobs, locks or calendars.
+"""Defines `ResourceType`, the declaration of a replicated resource type such as jobs, locks or
+calendars.
 
 The declaration lists the type's tables and commands with their feature levels, its audit entries,
 its clean-up when a tenant is deleted, and its error messages.
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 # Returns the name of a command's target in the audit trail, and the values to show for it.
-Look: TypeAlias = "Callable[[State, Any], tuple[str, Any]]"
-Forget: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
+AuditView: TypeAlias = "Callable[[State, Any], tuple[str, Any]]"
+DeleteTenantRows: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
 
 # A sealed text is at most this many times as long as the limit of its plain text. JSON takes up to
 # six bytes for a character, base64 adds a third, and the envelope has a header.
@@ -31,7 +32,7 @@ def all_but_name(row: Any) -> dict[str, Any]:
     return {field: getattr(row, field) for field in row.__struct_fields__[1:]}
 
 
-class Noun(Struct, frozen=True, kw_only=True):
+class ResourceType(Struct, frozen=True, kw_only=True):
     """The declaration of one replicated resource type.
 
     Attributes:
@@ -62,16 +63,16 @@ class Noun(Struct, frozen=True, kw_only=True):
     commands: tuple[type[Struct], ...] = ()
     audited: Mapping[type[Struct], str] = {}
     reducers: tuple[str, ...] = ()
-    look: Look | None = None
+    look: AuditView | None = None
     shown: Callable[[Any], Any] = all_but_name
     of_tenants: tuple[str, ...] = ()
     tenants: tuple[str, ...] = ()
-    forget: Forget | None = None
+    forget: DeleteTenantRows | None = None
     sealed: Mapping[type[Struct], tuple[str, ...]] = {}
     sealed_since: int = 0
     refusals: Mapping[Rejected, tuple[str, str]] = {}
 
-    def look_at(self, state: State, command: Any) -> tuple[str, Any]:
+    def audit_view_of(self, state: State, command: Any) -> tuple[str, Any]:
         if self.look is not None:
             return self.look(state, command)
         table: Any = state.tables[self.tables[0]]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.feature_levels import CORRECTIONS, ISOLATION, SHARING
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
@@ -63,7 +63,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="workflow",
     level=SHARING,
     later={ISOLATION: (SubmitDatedWorkflow, RerunSteps, MarkStep)},

@@ -1,10 +1,10 @@
-"""The registry of replicated resource types. Each listed module declares one as `NOUN`."""
+"""The registry of replicated resource types. Each listed module declares one as `RESOURCE_TYPE`."""
 
 from __future__ import annotations
 
 from importlib import import_module
 
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 
 MODULES = (
     "access.api_keys",
@@ -13,31 +13,33 @@ MODULES = (
     "access.sign_ons",
     "access.tenants",
     "alerts.table",
-    "audit.noun",
+    "audit.resource_type",
     "limits.circuit_breakers",
     "calendars",
     "alerts.channels",
     "cells",
     "checkins",
     "task_declarations",
-    "durable.noun",
+    "durable.resource_type",
     "durable.questions",
     "published_events",
     "hooks",
     "jobs.checkpoints",
-    "jobs.noun",
+    "jobs.resource_type",
     "limits.table",
     "locks",
-    "mailboxes.noun",
+    "mailboxes.resource_type",
     "queue_and_task_controls",
     "event_rules",
-    "schedules.noun",
+    "schedules.resource_type",
     "limits.rate_limiters",
     "splits",
     "templates",
-    "undo.noun",
+    "undo.resource_type",
     "workers.table",
     "upgrade_restore_clock_commands",
-    "workflows.noun",
+    "workflows.resource_type",
 )
-NOUNS: tuple[Noun, ...] = tuple(import_module(f"cluster.machine.{name}").NOUN for name in MODULES)
+RESOURCE_TYPES: tuple[ResourceType, ...] = tuple(
+    import_module(f"cluster.machine.{name}").RESOURCE_TYPE for name in MODULES
+)

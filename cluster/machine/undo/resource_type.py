@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.feature_levels import RELAYS
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.undo.deleted_tenant_cleanup import forget_tenant
 from cluster.machine.undo.log import BeginUndo, Undo, UndoLog
@@ -23,7 +23,7 @@ def _audit_view(state: State, command: Undo) -> tuple[str, Any]:
     }  # fmt: skip
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="undo",
     level=RELAYS,
     tables=(UndoLog,),

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import to_builtins
 
 from cluster.machine.base.feature_levels import BASE_LEVEL, ISOLATION, RELAYS, REPAIRS, SHARING
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import (
     CancelBackfill,
@@ -59,7 +59,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     }
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="schedule",
     level=BASE_LEVEL,
     later={

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import ISOLATION
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import EventName, Text
 from cluster.machine.jobs.description_and_metadata import NoteText
@@ -52,7 +52,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="mailbox",
     level=ISOLATION,
     tables=(Mailboxes,),

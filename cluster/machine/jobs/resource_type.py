@@ -15,7 +15,7 @@ from cluster.machine.base.feature_levels import (
     RELAYS,
     SHARING,
 )
-from cluster.machine.base.noun import Noun
+from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.change_commands import ChangeJob, CorrectCost, HoldJobs, RemakeJobs
@@ -91,7 +91,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         yield
 
 
-NOUN = Noun(
+RESOURCE_TYPE = ResourceType(
     name="job",
     level=BASE_LEVEL,
     later={

@@ -1,4 +1,4 @@
-"""Runs in a release that has one noun more, see `test_new_noun`."""
+"""Runs in a release that has one resource type more, see `test_new_resource_type`."""
 
 from __future__ import annotations
 
