@@ -223,9 +223,7 @@ class Splitter:
         urls, cell = tuple(sorted(members.values())), tables.cells(raft.state).find(row.cell)
         if cell is None or (cell.parent, cell.urls) != (tables.own_cell(raft.state), urls):
             await self._reserve(row, urls)
-            raise WaitError(
-                f"The split waits, because the home cell is registering the cell {row.cell}."
-            )
+            raise WaitError(f"The home cell is registering the cell {row.cell}.")
         if found := await crossings(self._services, row.tenants):
             raise WaitError(found, CROSSING_SECONDS)
         await self._cut(SplitOff(row.number, tuple(members)))
@@ -235,10 +233,7 @@ class Splitter:
         all are ready."""
         raft, own = self._raft, own_report(self._services)
         if self._services.fetcher.activity not in ("complete", "unavailable"):
-            raise WaitError(
-                "The split waits, because the leader is still fetching its own job history from "
-                "other nodes."
-            )
+            raise WaitError("The leader is still fetching its own job history from other nodes.")
         peers, urls = {peer.id: peer for peer in raft.consensus.peers()}, {}
         for member_id in row.members:
             peer, member = peers.get(member_id), raft.consensus.members().find(member_id)
