@@ -39,6 +39,13 @@ class LeadershipProof:
         return self._is_given or (self._has_committed and self._raft.epoch == self._epoch)
 
     @property
+    def has_committed_in_epoch(self) -> bool:
+        """Whether this node committed an entry after the proof began and in the same epoch, even if
+        it no longer leads. Its replicated state then had every write acknowledged before the proof
+        began, but what only a leader keeps in memory may be gone."""
+        return self._has_committed and self._proposer.committed_epoch == self._epoch
+
+    @property
     def _has_committed(self) -> bool:
         return self._proposer.committed_batch > self._entries
 

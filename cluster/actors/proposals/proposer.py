@@ -123,6 +123,7 @@ class Proposer:
         self.batches_total = 0
         # The number of the latest committed batch, counted like `batches_total`.
         self.committed_batch = 0
+        self.committed_epoch = 0  # The epoch in which that batch was proposed.
         self.commands_total = 0
         raft.on_leadership(self._on_leadership)
 
@@ -260,7 +261,7 @@ class Proposer:
         submissions = self._delay.take()
         self._in_flight += 1
         self.batches_total += 1
-        number = self.batches_total
+        number, epoch = self.batches_total, self._raft.epoch
         self.commands_total += len(raws)
 
         def answered(outcome: ProposalOutcome, results: object) -> None:
@@ -269,7 +270,7 @@ class Proposer:
                 self._next_pump.cancel()
                 self._next_pump = None
             if outcome is ProposalOutcome.APPLIED and _is_of_leader(results):
-                self.committed_batch = number
+                self.committed_batch, self.committed_epoch = number, epoch
                 if submissions and not self._in_flight:
                     self._last_commit = asyncio.get_running_loop().time()
                     self._delay.committed(submissions)

@@ -75,6 +75,7 @@ async def of_leader(proof: LeadershipProof, answer: Callable[[], Awaitable[T]]) 
         if problem is not None and KINDS[problem.code].status < 500:
             await prove(proof)
         raise
-    if not proof.is_given:
+    # A transfer can end the leadership between the commit of a write and its response.
+    if not (proof.is_given or proof.has_committed_in_epoch):
         await prove(proof)
     return answered

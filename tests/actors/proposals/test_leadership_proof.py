@@ -9,6 +9,7 @@ import pytest
 
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown
+from cluster.api.http.consistency import of_leader
 
 
 class Raft:
@@ -23,7 +24,7 @@ class Raft:
 
 
 def begun() -> tuple[LeadershipProof, Raft, Any]:
-    raft, proposer = Raft(), SimpleNamespace(batches_total=7, committed_batch=7)
+    raft, proposer = Raft(), SimpleNamespace(batches_total=7, committed_batch=7, committed_epoch=5)
     return LeadershipProof(cast(Any, raft), cast(Any, proposer)), raft, proposer
 
 
@@ -54,3 +55,25 @@ async def test_an_entry_of_another_term_may_have_done_what_is_asked() -> None:
     assert not proof.is_given
     with pytest.raises(OutcomeUnknown):
         await proof.confirm()
+
+
+async def test_a_committed_write_is_answered_although_leadership_was_then_transferred() -> None:
+    proof, raft, proposer = begun()
+
+    async def write() -> str:
+        proposer.committed_batch = 8
+        raft.is_leader, raft.epoch = False, 0
+        return "created"
+
+    assert await of_leader(proof, write) == "created"
+
+
+async def test_a_commit_in_a_later_term_does_not_vouch_for_a_result() -> None:
+    proof, raft, proposer = begun()
+
+    async def write() -> str:
+        proposer.committed_batch, proposer.committed_epoch, raft.epoch = 8, 7, 7
+        return "created"
+
+    with pytest.raises(OutcomeUnknown):
+        await of_leader(proof, write)
