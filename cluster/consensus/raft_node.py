@@ -62,6 +62,8 @@ if TYPE_CHECKING:
 # The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
 # shorter than the heartbeat interval would wake an idle node needlessly.
 REST_SHARE = 1 / 4  # of the shortest election timeout
+# The event loop's watchdog observes this timer, and would take a longer sleep for a stall.
+REST_S_MAX = 0.2
 
 ENTRY_BYTES_LIMIT = 16 << 20  # well below the frame limit and the engine's own splitting
 
@@ -113,7 +115,7 @@ def rest_s(core: Core, at: float) -> float:
         return 0.0
     longest_s = core.config.election_min_ms / 1000 * REST_SHARE
     due = engine.heartbeat_due_at() if engine.role() is Role.LEADER else engine.deadline
-    return min(due - at, longest_s)
+    return min(due - at, longest_s, REST_S_MAX)
 
 
 def _has_work(core: Core) -> bool:

@@ -130,3 +130,8 @@ def test_a_deadline_that_passes_during_a_tick_does_not_skip_the_pre_vote(
     for _ in range(readings + 1):
         world.engine.tick()
     assert (world.engine.term, world.core.counters.prevotes_started) == (1, 1)
+
+
+def test_a_long_election_timeout_does_not_make_a_rest_look_like_a_stall(make: Make) -> None:
+    world = following(lambda **more: make(election_min_ms=5_000, election_max_ms=6_000, **more))
+    assert rest(world) == pytest.approx(0.2)
