@@ -217,9 +217,9 @@ class WorkerRegistry:
         """Record that the worker is alive."""
         if (session := self.sessions.get(worker_id)) is None:
             return
-        was_blocked = session.blocked_seconds > 0
         session.seen_ms = self._clock.monotonic_ms()
-        if was_blocked:
+        if session.blocked_seconds:
+            session.blocked_seconds = 0.0
             self.follow_offer(session)
             self._wake()
 
@@ -239,7 +239,7 @@ class WorkerRegistry:
             )
         # A blocked worker cannot reconnect.
         session.seen_ms = session.gone_since_ms = self._clock.monotonic_ms()
-        session.blocked = session.seen_ms, seconds
+        session.blocked_seconds = seconds
         self.capacity.dismiss(session)  # A blocked worker would not read new jobs.
         self._deprioritiser.deprioritise(session)
         if session.sink is not None:

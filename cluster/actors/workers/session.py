@@ -22,7 +22,7 @@ class Session:
 
     __slots__ = (
         "_credit",
-        "blocked",
+        "blocked_seconds",
         "connected_ms",
         "draining",
         "gone_since_ms",
@@ -59,14 +59,10 @@ class Session:
         self.key_id: str | None = None  # The API key that it has presented; None: not yet known.
         # Attempts that still run after their timeout.
         self.over: frozenset[tuple[int, int]] = frozenset()
-        self.blocked = (-1, 0.0)  # (time of the watchdog's last report, seconds blocked)
+        # How long the worker's interpreter was blocked at the watchdog's last report. It is 0 again
+        # once the worker itself has been heard from.
+        self.blocked_seconds = 0.0
         self.usage: Usage = NO_USAGE  # The worker's last report.
-
-    @property
-    def blocked_seconds(self) -> float:
-        """How long the worker's interpreter was blocked at the last report, or 0 if responsive."""
-        at_ms, seconds = self.blocked
-        return seconds if at_ms == self.seen_ms else 0.0
 
     @property
     def is_closed(self) -> bool:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 
 from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
+from msgspec.structs import replace
 
 from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.failure_detector import HELD_MAX_MS, TOGETHER_MAX
+from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import REPORT_GRACE_MS
 from cluster.actors.workers.session import Session
 from cluster.machine.command_results import Registered
@@ -117,6 +119,32 @@ async def test_a_leader_that_stood_still_blames_itself() -> None:
     await asyncio.sleep(0.3)
     assert is_registered(rig, worker_id)
     assert before_ms - 300 <= session.seen_ms <= before_ms + 300
+
+
+@virtual
+async def test_a_blocked_worker_gets_jobs_again_although_the_leader_stalled_meanwhile() -> None:
+    rig = await leading()
+    worker_id, sink = await rig.worker(1)
+    assert rig.registry.blocked(worker_id, 1.0)
+    rig.detector._round_ms -= 2 * TTL_MS  # The next round finds that the leader has stalled.
+    await asyncio.sleep(0.3)
+    await rig.submit()
+    rig.registry.seen(worker_id)
+    await asyncio.sleep(0.1)
+    assert len(sink.jobs) == 1
+
+
+@virtual
+async def test_a_polling_worker_that_was_blocked_gets_a_job_with_its_next_poll() -> None:
+    rig = await leading()
+    polls = PollingWorkers(rig.raft, rig.registry, rig.clock, TTL_MS)
+    registered = await rig.proposer.propose(RegisterWorker(replace(SPEC, protocol="poll")))
+    assert isinstance(registered, Registered)
+    assert await polls.poll(registered.worker_id, 1, 0.1) == []
+    assert rig.registry.blocked(registered.worker_id, 1.0)
+    await asyncio.sleep(0.1)
+    await rig.submit()
+    assert len(await polls.poll(registered.worker_id, 1, 1.0)) == 1
 
 
 @virtual
