@@ -35,9 +35,11 @@ theme:
       scheme: slate
       toggle: {icon: material/weather-sunny, name: Switch to light mode}
 extra_css: [site.css]
+extra_javascript: [site.js]
 
 markdown_extensions:
   - tables
+  - sane_lists  # Otherwise numbered steps that follow a bulleted list become bullets.
   - pymdownx.highlight
   - pymdownx.superfences
   - toc:
@@ -47,6 +49,7 @@ markdown_extensions:
 plugins:
   - search:
       separator: '[\s\-_,:!=\[\]()"`/.]+'
+      pipeline: []  # Keep stop words, so that "why" and "at least once" can be found.
   - mkdocstrings:
       handlers:
         python:

@@ -294,11 +294,30 @@ METRIC_GROUPS = (
 
 # The Python API
 
+# The members that `Context` defines for tasks and extensions. Its other members serve the worker.
+CONTEXT_MEMBERS = {
+    "attempt", "cancelled", "checkpoint", "data_interval", "deadline", "failures", "fence",
+    "hurry_checkpoint", "job_id", "last_checkpoint", "log", "logger", "max_retries", "name",
+    "nominal_at", "origin", "progress", "queue", "run_date", "schedule_id", "send",
+    "shutdown_requested", "step", "stop_at", "stop_reason", "traceparent", "used", "wait_cancelled",
+    "worker_id",
+}  # fmt: skip
+
+
+def internal_members(found: object) -> list[str]:
+    """The members that the reference leaves out although they have no leading underscore."""
+    if not (isinstance(found, type) and issubclass(found, quorate.Context)):
+        return []
+    others = vars(quorate.Context).keys() - CONTEXT_MEMBERS
+    return sorted(name for name in others if not name.startswith("_"))
+
 
 def directive(name: str, heading: str = "", more: str = "") -> str:
     """A request to mkdocstrings. The heading has the public name, wherever the code is."""
     found = pkgutil.resolve_name(name)
     heading = heading or name.removeprefix("quorate.")
+    if internal := internal_members(found):
+        more += f", filters: ['!^_', '!^({'|'.join(internal)})$']"
     return (
         f"::: {found.__module__}.{found.__qualname__}\n"
         f"    options: {{heading: '{heading}', toc_label: '{heading}'{more}}}"
@@ -361,6 +380,7 @@ def as_plain_markdown(text: str) -> str:
             describe(f"### `{name}", member)
             for name, member in inspect.getmembers(found if isinstance(found, type) else object)
             if not name.startswith("_")
+            and name not in internal_members(found)
             and (inspect.isfunction(member) or isinstance(member, property))
         ]
         return "\n\n".join([describe(f"## `{match[2]}", found), *members])

@@ -117,10 +117,12 @@ def on_files(files: Files, config: Any) -> Files:
 
 
 def indent_lists(text: str) -> str:
-    """Python-Markdown needs a blank line before a list, and four spaces for each level of it."""
+    """Python-Markdown needs a blank line before a list, and four spaces for each level of it.
+    It also needs a blank line after an item that has several paragraphs."""
     lines: list[str] = []
     levels: list[int] = []  # The column at which the text of each open list item starts.
     is_code = False
+    block_depth = 0  # How many list items enclose the first line after the latest blank line.
     for line in text.splitlines():
         indent = len(line) - len(line.lstrip(" "))
         if not line.strip():
@@ -130,8 +132,11 @@ def indent_lists(text: str) -> str:
         while levels and indent < levels[-1] and not is_code:
             levels.pop()
         item = None if is_code else LIST_ITEM.match(line)
-        if item and lines and (not depth or lines[-1].strip().startswith("```")):
+        leaves_block = len(levels) < block_depth
+        if item and lines and (not depth or leaves_block or lines[-1].strip().startswith("```")):
             lines.append("")
+        if lines and not lines[-1].strip():
+            block_depth = len(levels)
         lines.append("    " * len(levels) + line[levels[-1] if levels else 0 :])
         if item:
             levels.append(item.end())

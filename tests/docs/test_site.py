@@ -31,6 +31,36 @@ def test_the_package_and_the_project_have_the_same_version() -> None:
     assert quorate.__version__ == project["version"]
 
 
+def test_every_list_item_is_rendered_in_its_kind_of_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python-Markdown has other rules for lists than GitHub, and can merge numbered steps."""
+    pytest.importorskip("material", reason="install the dependency group `docs`")
+    markdown = pytest.importorskip("markdown")
+    config = pytest.importorskip("mkdocs.config").load_config(str(ROOT / "mkdocs.yml"))
+    monkeypatch.setattr(sys, "path", [*sys.path])  # The hooks add to it.
+    hooks = runpy.run_path(str(ROOT / "docs/tools/site_hooks.py"))
+    wrong = []
+    for page in sorted(ROOT.glob("docs/**/*.md")):
+        text = page.read_text(encoding="utf-8")
+        markers = re.findall(r"(?m)^ *([*-]|\d+\.) ", hooks["FENCED"].sub("", text))
+        html = markdown.markdown(
+            hooks["indent_lists"](text),
+            extensions=config.markdown_extensions,
+            extension_configs={"pymdownx.highlight": {"use_pygments": False}},
+        )
+        open_lists: list[str] = []
+        rendered = []
+        for tag in re.findall(r"<(/?[ou]l|li)\b", html):
+            if tag == "li":
+                rendered.append(open_lists[-1])
+            elif tag.startswith("/"):
+                open_lists.pop()
+            else:
+                open_lists.append(tag)
+        if rendered != ["ul" if marker in "*-" else "ol" for marker in markers]:
+            wrong.append(page.name)
+    assert wrong == []
+
+
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 def test_the_site_builds(tmp_path: Path) -> None:
@@ -64,6 +94,13 @@ def test_the_site_builds(tmp_path: Path) -> None:
     ):
         text = read(pages)
         assert [name for name in names if form.format(name) not in text] == [], pages
+
+    assert "stopWordFilter" not in read("search/search_index.json")  # It would drop `why`.
+
+    used = set(re.findall(r"\bctx\.([a-z]\w*)", read("use/*.md"))) & set(dir(quorate.Context))
+    listed = set(re.findall(r'id="[\w.]+\.Context\.(\w+)"', read("reference/python/*/index.html")))
+    assert used - listed == {"function", "step_store"}  # The manual says not to call these.
+    assert "request_stop" not in listed
 
     html = read("**/*.html")
     assert re.findall(r'<(?:script|link|img)\b[^>]*(?:src|href)="(?:https?:)?//[^"]*', html) == []
