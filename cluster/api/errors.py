@@ -110,7 +110,7 @@ KINDS: dict[str, Kind] = {
     "membership_refused": Kind(409, "The membership change was refused"),
     "region_refused": Kind(409, "The change of regions would be unsafe"),
     "failover_unfinished": Kind(409, "The failover was started and must be repeated"),
-    "history_at_risk": Kind(409, "Finished jobs would be lost with this member"),
+    "history_at_risk": Kind(409, "This member has the only copy of some finished jobs"),
     "feature_level": Kind(409, "The cluster's feature level is too low"),
     "upgrade_refused": Kind(409, "The feature level was not raised"),
     "transfer_failed": Kind(409, "The leadership transfer failed"),

@@ -65,7 +65,7 @@ Words = Annotated[
     str,
     Meta(
         max_length=NOTE_CHARACTERS_MAX,
-        description="Whole words of the description, in any case and order.",
+        description="Whole words of the description, in any order. Case-insensitive.",
         extra_json_schema={"pattern": f"^$|{WORD_CHARACTER}"},
     ),
 ]

@@ -33,7 +33,9 @@ class CheckinRequest(Request):
     longest_seconds: Annotated[Seconds, Meta(description="The longest time for a run.")] | None = (
         None
     )
-    note: Annotated[str, Meta(max_length=2_000, description="What it is, and what to do.")] = ""
+    note: Annotated[
+        str, Meta(max_length=2_000, description="What is monitored, and what to do if it is late.")
+    ] = ""
 
 
 class CheckinView(Answer):

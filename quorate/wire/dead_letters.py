@@ -13,7 +13,8 @@ from .jobs import FailedSteps, JobChangesRequest, JobId
 from .parsing.job_fields import Instant, Label, WantedMetadata, WantedWords
 
 ErrorText = Annotated[
-    str, Meta(max_length=1_000, description="Part of the error's type or message, in any case.")
+    str,
+    Meta(max_length=1_000, description="Part of the error's type or message. Case-insensitive."),
 ]
 GroupId = Annotated[
     str, Meta(max_length=64, description="The id of a failure group from /v1/dlq/groups.")

@@ -77,7 +77,11 @@ OnConflict = Annotated[
     ),
 ]
 DelayMax = Annotated[
-    Delay, Meta(description="With on_conflict after: the longest that resubmissions defer it.")
+    Delay,
+    Meta(
+        description="For debouncing with on_conflict=after: the longest delay after the first"
+        " submission."
+    ),
 ]
 
 
@@ -209,7 +213,11 @@ class RepeatRequest(JobChangesRequest):
     had finished when that step began."""
 
     from_step: Annotated[
-        str | int | list[Any] | None, Meta(description="The name of a step, or its text.")
+        str | int | list[Any] | None,
+        Meta(
+            description="The name of a step. Give a tuple as a list, or as it is displayed: `mail"
+            " / ann`."
+        ),
     ] = None
 
 

@@ -28,7 +28,7 @@ class StoreView(Answer):
     cleans: str = ""
     now: Time | None = None
     kept_seconds: Annotated[
-        float, Meta(description="How long finished jobs are kept; 0: for good.")
+        float, Meta(description="How long finished jobs are kept. 0 means forever.")
     ] = 0.0
 
 

@@ -26,7 +26,7 @@ CHARACTERS_PER_ITEM = 128
 DEPTH_MAX = 60
 SHOWN_CHARACTERS = 60
 CHOICES_SHOWN = 12
-TAKES = "this takes "
+TAKES = "expected "
 
 # JSON Schema type -> the accepted Python types, and its name in messages.
 TYPES: dict[str, tuple[tuple[type, ...], str]] = {

@@ -13,7 +13,12 @@ from .parsing.job_fields import Label
 from .parsing.size_limits import COUNT_MAX
 
 Note = Annotated[str, Meta(max_length=500, description="Why it is paused.")]
-JobsMax = Annotated[int, Meta(ge=1, le=COUNT_MAX, description="Pending jobs; null: no bound.")]
+JobsMax = Annotated[
+    int,
+    Meta(
+        ge=1, le=COUNT_MAX, description="The maximum number of pending jobs. null means no limit."
+    ),
+]
 QueueWeight = Annotated[int, Meta(ge=1, le=1_000)]
 AgingSeconds = Annotated[float, Meta(ge=1, le=30 * 86_400)]
 

@@ -29,7 +29,9 @@ class PoolView(Answer):
     wanted_workers: int = 0
     workers: int = 0
     waiting_jobs: int = 0
-    due_jobs: Annotated[int, Meta(description="Due within `lead_seconds`.")] = 0
+    due_jobs: Annotated[
+        int, Meta(description="The jobs that become due within `lead_seconds`.")
+    ] = 0
     held_jobs: int = 0
     held_by: list[str] = []
     work_seconds: Annotated[float, Meta(description="The work in waiting and soon due jobs.")] = 0.0

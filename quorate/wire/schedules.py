@@ -95,7 +95,8 @@ class BackfillRequest(Request, kw_only=True):
     to: DateOrTime
     overlap: OverlapPolicy | None = None
     per_minute: Annotated[
-        int, Meta(ge=0, le=60_000, description="At most so many starts a minute; 0: no limit.")
+        int,
+        Meta(ge=0, le=60_000, description="The most runs that start per minute. 0 means no limit."),
     ] = 0
     note: NoteText = ""
     dry_run: bool = False
@@ -264,9 +265,9 @@ class ScheduleView(ScheduleDefinition, kw_only=True):
     run_count: int = 0
     skipped_count: int = 0
     running: Annotated[
-        int, Meta(description="Runs that are alive: pending, running, retrying.")
+        int, Meta(description="The number of unfinished runs: pending, running or retrying.")
     ] = 0
-    running_jobs: Annotated[list[str], Meta(description="The newest hundred of them.")] = []
+    running_jobs: Annotated[list[str], Meta(description="The newest 100 unfinished runs.")] = []
     buffered: Annotated[int, Meta(description="Occurrences that wait for a run to end.")] = 0
     recent: Annotated[
         list[Outcome], Meta(description="The last 20 runs that ended, oldest first.")
@@ -275,7 +276,10 @@ class ScheduleView(ScheduleDefinition, kw_only=True):
     created_by: CreatedBy = None
     starts: Annotated[
         str | None,
-        Meta(description="`workflow` if the runs are workflows. The job ids are then theirs."),
+        Meta(
+            description="`workflow` if the runs are workflows. The job id fields then hold "
+            "workflow ids."
+        ),
     ] = None
 
 
@@ -364,7 +368,7 @@ class ScheduleDiff(Answer, kw_only=True):
     added: list[Occurrence] = []
     removed: list[Occurrence] = []
     until: Annotated[
-        Time | None, Meta(description="Additions and removals are complete up to here.")
+        Time | None, Meta(description="`added` and `removed` are complete up to this time.")
     ] = None
 
 

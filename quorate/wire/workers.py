@@ -92,7 +92,9 @@ class WorkerView(Answer):
     status: Annotated[str, choice("active", "draining", "lost")] = "active"
     slots: int = 0
     running: int = 0
-    running_jobs: Annotated[list[str], Meta(description="The first 10,000 of them.")] = []
+    running_jobs: Annotated[
+        list[str], Meta(description="The worker's running jobs, up to 10,000.")
+    ] = []
     queues: list[str] = []
     tasks: list[str] = []
     labels: dict[str, str] = {}
@@ -320,9 +322,13 @@ class PiecesRequest(Request):
             description="The number of the oldest chunk that the worker can resend.",
         ),
     ] = 0
-    step: Annotated[Raw | UnsetType, Meta(description="The name of the step that sends.")] = UNSET
+    step: Annotated[Raw | UnsetType, Meta(description="The step that sent these chunks.")] = UNSET
     restarts: Annotated[
-        bool, Meta(description="The step restarts, which voids its earlier chunks. Takes a number.")
+        bool,
+        Meta(
+            description="The step is running again, so readers must discard its earlier chunks. "
+            "This marker uses up one chunk `number`, and `pieces` is ignored."
+        ),
     ] = False
     is_last: Annotated[bool, Meta(description="The attempt has sent its last chunk.")] = False
     attempt: OwnAttempt = None

@@ -115,11 +115,13 @@ class WaitForRequest(Request):
         bool,
         Meta(description="Consumes the event, so that later waits need a new one."),
     ] = False
-    seconds: Annotated[Seconds | None, Meta(description="It completes so much later.")] = None
-    until: Annotated[Instant | None, Meta(description="It completes at this moment.")] = None
+    seconds: Annotated[
+        Seconds | None, Meta(description="The step completes after this many seconds.")
+    ] = None
+    until: Annotated[Instant | None, Meta(description="The step completes at this time.")] = None
 
 
-OwnPriority = Annotated[Priority | None, Meta(description="Left out: that of the workflow.")]
+OwnPriority = Annotated[Priority | None, Meta(description="Default: the workflow's priority.")]
 
 
 class UndoRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
@@ -213,12 +215,14 @@ class WorkflowRequest(Request):
     name: PrintableLabel
     steps: Annotated[list[StepRequest], Meta(min_length=1, max_length=STEPS_MAX)]
     key: Annotated[str, Meta(min_length=1, max_length=KEY_CHARACTERS_MAX)] | None = None
-    key_ttl_seconds: Annotated[Seconds | None, Meta(description="Left out: a day.")] = None
+    key_ttl_seconds: Annotated[Seconds | None, Meta(description="Default: one day.")] = None
     priority: Annotated[
         Priority | UnsetType,
         Meta(description="The default for steps and undos. If omitted, their tasks decide."),
     ] = UNSET
-    keys: Annotated[Keys | None, Meta(description="Every step and undo has these, too.")] = None
+    keys: Annotated[
+        Keys | None, Meta(description="Limit keys that are added to every step and undo.")
+    ] = None
     timeout_seconds: Annotated[
         Seconds | None,
         Meta(description="Unfinished steps fail after this time. A retry restarts the timeout."),
@@ -244,7 +248,7 @@ class RerunRequest(Request):
 
     steps: Annotated[
         list[StepPath],
-        Meta(max_length=STEPS_MAX, description="The steps to rerun. Left out: every step."),
+        Meta(max_length=STEPS_MAX, description="The steps to rerun. Default: every step."),
     ] = []
     downstream: Annotated[
         bool, Meta(description="Also rerun all steps that depend on these steps.")

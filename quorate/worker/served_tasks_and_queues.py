@@ -161,8 +161,8 @@ def log_tasks(worker: Worker) -> None:
     names, built_in = sorted(worker.app.tasks), [n for n in BUILT_IN if worker.runs_built_in(n)]
     if names:
         more = f" and {len(names) - LOGGED_NAMES_MAX} more" if len(names) > LOGGED_NAMES_MAX else ""
-        text = f"runs {', '.join(names[:LOGGED_NAMES_MAX])}{more} from {', '.join(worker.queues)}"
-        logger.info("%s", text)
+        tasks = ", ".join(names[:LOGGED_NAMES_MAX]) + more
+        logger.info("this worker's tasks: %s; its queues: %s", tasks, ", ".join(worker.queues))
         return
     logger.warning(
         "%s has no tasks, so this worker runs %s: import the modules that declare them where the "

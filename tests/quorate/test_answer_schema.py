@@ -71,7 +71,7 @@ def test_types_of_pydantic() -> None:
 
     assert misfit(schema(Order), {"sum": "1.50"}) is None
     assert misfit(schema(Order), {"sum": "1.50", "count": 0}) == Misfit(
-        "/count", "this takes a number of at least 1, not 0"
+        "/count", "expected a number of at least 1, not 0"
     )
     assert misfit(schema(Order | None), None) is None
 

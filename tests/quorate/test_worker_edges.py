@@ -344,7 +344,7 @@ async def test_a_worker_says_what_it_runs(
     async def send() -> None: ...
 
     await start_worker(app)
-    assert "runs send from default, mail" in caplog.text
+    assert "tasks: send; its queues: default, mail" in caplog.text
 
 
 async def test_an_unknown_task_is_final_and_names_what_is_known(

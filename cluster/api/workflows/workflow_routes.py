@@ -73,7 +73,7 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     name: str = ""
     search: Annotated[
         str,
-        Meta(max_length=1_000, description="Text in the name, key or `payload`, in any case."),
+        Meta(max_length=1_000, description="Text in the name, key or `payload`. Case-insensitive."),
     ] = ""
     template: Annotated[str, Meta(description="A template's name, or name@version.")] = ""
     since: Annotated[Instant | None, Meta(description="Started at or after this time.")] = None

@@ -38,7 +38,8 @@ AddressName = Annotated[
 ]
 PrintableLabel = Annotated[Label, Meta(extra_json_schema={"pattern": PRINTABLE})]
 Tags = Annotated[
-    list[PrintableLabel], Meta(max_length=TAGS_MAX, description="For filters; printable texts.")
+    list[PrintableLabel],
+    Meta(max_length=TAGS_MAX, description="Printable strings by which you can filter jobs."),
 ]
 TaskName = Annotated[
     PrintableLabel,
@@ -60,13 +61,13 @@ Retries = Annotated[
 # A request that leaves one of these out gets the option that its task declares, or else this one.
 BUILT_IN_OPTIONS: dict[str, Any] = {"queue": "default", "priority": 5, "max_retries": 3}
 JobQueue = Annotated[
-    QueueName | UnsetType, Meta(description="Left out: as the task declares, or else `default`.")
+    QueueName | UnsetType, Meta(description="Default: the task's queue, or else `default`.")
 ]
 JobPriority = Annotated[
-    Priority | UnsetType, Meta(description="Left out: as the task declares, or else 5.")
+    Priority | UnsetType, Meta(description="Default: the task's priority, or else 5.")
 ]
 JobRetries = Annotated[
-    Retries | UnsetType, Meta(description="Left out: as the task declares, or else 3.")
+    Retries | UnsetType, Meta(description="Default: the task's `max_retries`, or else 3.")
 ]
 CommandLine = Annotated[
     Annotated[str, Meta(min_length=1)] | Annotated[list[str], Meta(min_length=1)],
@@ -75,7 +76,7 @@ CommandLine = Annotated[
 Payload = Annotated[Raw | UnsetType, Meta(description="Any JSON value; the task's input.")]
 Timeout = Annotated[Seconds, Meta(description="The time limit of one attempt.")]
 QueueTimeout = Annotated[
-    Seconds, Meta(description="The job fails when nobody started it this long after it was due.")
+    Seconds, Meta(description="The job fails if it is due and waits this long for a worker.")
 ]
 TotalTimeout = Annotated[
     Seconds, Meta(description="The time limit of the whole job, including waiting and retries.")
@@ -120,7 +121,7 @@ WantedWords = Annotated[
     Meta(
         min_length=1,
         max_length=NOTE_CHARACTERS_MAX,
-        description="Whole words of the description, in any case and order.",
+        description="Whole words of the description, in any order. Case-insensitive.",
         extra_json_schema={"pattern": WORD_CHARACTER},
     ),
 ]

@@ -181,7 +181,10 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
         Literal["off_peak"]
         | Annotated[list[WindowRequest], Meta(min_length=1, max_length=WINDOWS_MAX)]
         | None,
-        Meta(description="Runs start only in these; off_peak is 22:00 to 06:00 local time."),
+        Meta(
+            description="The time windows in which runs may start. off_peak is 22:00 to 06:00 "
+            "local time."
+        ),
     ] = None
     outside_window: Annotated[
         Literal["defer", "skip"],
@@ -189,7 +192,9 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     ] = "defer"
     blackouts: Annotated[list[BlackoutRequest], Meta(max_length=BLACKOUTS_MAX)] | None = None
     start_at: Instant | None = None
-    end_at: Annotated[Instant | None, Meta(description="Nothing runs from here on.")] = None
+    end_at: Annotated[
+        Instant | None, Meta(description="No run is scheduled at or after this time.")
+    ] = None
     max_executions: Annotated[int, Meta(ge=1, le=2**31 - 1)] | None = None
     jitter_seconds: Annotated[
         Annotated[float, Meta(ge=0, le=DAY_SECONDS)],

@@ -62,7 +62,7 @@ async def test_a_tenant_answers_its_own_questions_and_the_trail_says_who(tenants
         assert (await tenants(who, "POST", f"{place}/answer", {"value": True})).code == code
     refused = await tenants("red", "POST", f"{place}/answer", {"value": "yes"})
     assert (refused.code, refused.json["errors"]) == (
-        "validation", [{"pointer": "/value", "detail": 'this takes true or false, not "yes"'}],
+        "validation", [{"pointer": "/value", "detail": 'expected true or false, not "yes"'}],
     )  # fmt: skip
     endless = await tenants("red", "POST", f"{place}/answer", b'{"value": 1e999}')
     assert (endless.code, endless.json["errors"][0]["pointer"]) == ("validation", "/value")
