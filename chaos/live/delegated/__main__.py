@@ -41,7 +41,8 @@ for step in range(job.payload["steps"]):
     job.progress(step / job.payload["steps"])
     time.sleep(job.payload["seconds"])
 while not os.path.exists(job.payload["begun"] + ".end"):  # until nobody is killed any more
-    time.sleep(0.1)
+    print("waiting")  # A worker counts as following the program once it has logged a line.
+    time.sleep(0.5)
 job.result({"steps": job.payload["steps"]})
 """
 STUBBORN = """
