@@ -22,6 +22,7 @@ from cluster.actors.payloads.encryption_envelopes import literal
 from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Services
 from cluster.api.access.created_by_tag import with_creator_of
+from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.quota_enforcement import room_for_schedule
 from cluster.api.access.tenant_name_prefixes import own, shown
@@ -56,6 +57,7 @@ from cluster.api.schedules.inherited_task_options import (
     filled,
     nothing_omitted,
     omissions_of,
+    on_behalf,
     with_current_defaults,
     with_omissions,
     with_run_index,
@@ -163,11 +165,13 @@ class Stored(NamedTuple):
 
 class RequestedSchedule(NamedTuple):
     """A definition with its defaults filled in, and the record of the options that were left out.
-    `is_partial`: the request changed only some fields of the stored definition."""
+    `is_partial`: the request changed only some fields of the stored definition. `author` has the
+    tenant and the queues with which the workflow is built, if those are not the caller's."""
 
     request: wire.ScheduleRequest
     omissions: Omissions | None
     is_partial: bool = False
+    author: Omissions | None = None
 
 
 def whole(services: Services, request: wire.ScheduleRequest) -> RequestedSchedule:
@@ -202,7 +206,7 @@ async def command_for(
 ) -> PutSchedule:
     """Builds the command like `draft`, and adds the record of omitted options. Raises
     ProblemError."""
-    command = await draft(services, wanted.request, schedule_id, stored)
+    command = await draft(services, wanted.request, schedule_id, stored, wanted.author)
     if wanted.omissions is None:
         is_open = isinstance(command, PutOpenSchedule)
         return with_omissions(command, nothing_omitted(wanted.request)) if is_open else command
@@ -217,6 +221,7 @@ async def draft(
     request: wire.ScheduleRequest,
     schedule_id: str,
     stored: ScheduleView | None = None,
+    author: Omissions | None = None,
 ) -> PutSchedule:
     """Builds the command that stores the schedule, with its next occurrence. Raises
     ProblemError."""
@@ -240,7 +245,8 @@ async def draft(
     if stored is not None and plan == stored.plan and stored.next_nominal_ms:
         next_fire_ms, next_nominal_ms = stored.next_fire_ms, stored.next_nominal_ms
     queue_s, total_s = request.queue_timeout_seconds, request.total_timeout_seconds
-    spec, payload, workflow = await _work_of(services, request, stored)
+    with nullcontext() if author is None else on_behalf(author):
+        spec, payload, workflow = await _work_of(services, request, stored)
     put = PutSchedule(
         schedule_id,
         spec if stored is None else with_creator_of(spec, stored.spec),
@@ -556,7 +562,41 @@ def changed_request(
     request = _decode_request.decode_json(encode_json(stored))
     if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
         _follow_start(request, view.plan.start_ms)
-    return partly(services, view, named(request, view.id), fields.keys())
+    wanted = partly(services, view, named(request, view.id), fields.keys())
+    return wanted if view.workflow is None else _with_author(services, view, wanted, fields)
+
+
+def _with_author(
+    services: Services, view: ScheduleView, wanted: RequestedSchedule, fields: dict[str, Raw]
+) -> RequestedSchedule:
+    """Decides in which tenant the names in a patched workflow are read. Raises ProblemError.
+
+    A workflow's definition is stored as it was written, so `mail` means `red.mail` only to a key of
+    red. Reading it with the key of a cluster admin would move the steps out of their tenant.
+    """
+    author, who = omissions_of(services, view.id), WHO.get()
+    if author is None or wanted.omissions is None or author.tenant == who.tenant:
+        return wanted
+    if _given_work(fields):
+        queues = tuple(sorted(who.queues))
+        return wanted._replace(
+            omissions=replace(wanted.omissions, tenant=who.tenant, queues=queues)
+        )
+    # Parameters can choose queues, so a restricted key must not set them with the author's rights.
+    may_gain_rights = who.queues and fields.keys() & {"parameters", "template_version"}
+    if may_gain_rights or wanted.omissions.tenant != author.tenant:
+        key = f"a key of the tenant {author.tenant}" if author.tenant else "a key without a tenant"
+        raise ProblemError(
+            "conflict",
+            f"The workflow of this schedule was stored with {key}, and its names would refer to "
+            f"other queues for your key. Nothing was changed. Use {key}, or also give `workflow` "
+            "or `template`.",
+        )
+    return wanted._replace(author=author)
+
+
+def _given_work(fields: dict[str, Raw]) -> set[str]:
+    return {name for name in WORK if name in fields and bytes(fields[name]) != b"null"}
 
 
 def _drop_replaced_work(
@@ -564,7 +604,7 @@ def _drop_replaced_work(
 ) -> None:
     """Removes the stored fields that do not fit what the schedule starts after the change. A new
     `name`, `command`, `workflow` or `template` replaces any of the others."""
-    given = {name for name in WORK if name in fields and bytes(fields[name]) != b"null"}
+    given = _given_work(fields)
     dropped: list[str] = []
     if was_workflow or given & {"workflow", "template"}:
         dropped += ["name", "payload", *(each for each in OPTIONS if each not in WHOLE_RUN)]

@@ -189,7 +189,7 @@ def with_run_index(
 
 
 @contextmanager
-def _on_behalf(omissions: Omissions, maker: str = "") -> Iterator[None]:
+def on_behalf(omissions: Omissions, maker: str = "") -> Iterator[None]:
     """Acts with the tenant and the queues of the key that stored the schedule."""
     queues, tenant = omissions.queues, omissions.tenant
     beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
@@ -220,7 +220,7 @@ def with_current_defaults(
 ) -> PutOpenSchedule:
     """The command with the declared options in place of those that were left out. Raises
     ProblemError and KeyMissing."""
-    with _on_behalf(omissions, split_tags(put.spec)[1] or ""):
+    with on_behalf(omissions, split_tags(put.spec)[1] or ""):
         bare = _only_given(request_of(put), omissions.given)
         request = with_defaults(services, bare)
         spec = with_creator_of(spec_of(request, services.settings), put.spec)
@@ -249,7 +249,7 @@ async def _with_current_workflow(
     ProblemError and KeyMissing."""
     from cluster.api.schedules.scheduled_workflows import build, without_job_options
 
-    with _on_behalf(omissions, split_tags(put.spec)[1] or ""):
+    with on_behalf(omissions, split_tags(put.spec)[1] or ""):
         bare = _only_given(without_job_options(request_of(put)), omissions.given)
         request = with_defaults(services, bare)
         spec, _, workflow = await build(services, request, stored)
@@ -268,7 +268,7 @@ async def _update(services: Services, schedule_id: str) -> PutOpenSchedule | Non
     view = views.schedule(services.raft.state, schedule_id)
     omissions = omissions_of(services, schedule_id)
     assert view is not None and omissions is not None
-    with _on_behalf(omissions):
+    with on_behalf(omissions):
         view = opened(services, view)
     stored = PutOpenSchedule(
         view.id, view.spec, view.payload, "", 0, view.next_fire_ms, True, view.queue_timeout_ms,
