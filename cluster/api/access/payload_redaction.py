@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.api.access.principals import WHO
 from cluster.api.http.large_json_numbers import decode_any_numbers
 from quorate.wire.template_parameters import VALUE
@@ -65,6 +66,8 @@ def hidden(value: Any) -> Any:
         fields[name] = None if is_hidden else hidden(inner)
     if "backfill_id" in value and "interval_end" in value and "steps" in value:
         fields["steps"] = value["steps"]  # These are statuses, and a step may be named `output`.
+    if isinstance(workflow := value.get("workflow"), str) and workflow.startswith(MARK.decode()):
+        fields["workflow"] = None  # It is encrypted as a whole, and is decrypted after redaction.
     if "parameters" in fields and "template_version" in fields:
         fields["parameters"] = None  # These are a schedule's values, not a template's declarations.
     return fields

@@ -140,13 +140,17 @@ def key_as_given(known: str) -> str:
 
 
 def require_schedule(services: Services, schedule_id: str) -> None:
-    """Raises ProblemError if the schedule is in a queue that the caller may not use."""
+    """Raises ProblemError if the schedule, or a step of its workflow, is in a queue that the caller
+    may not use."""
     view = views.schedule(services.raft.state, schedule_id)
-    if view is not None and not WHO.get().sees(view.spec.queue):
+    if view is None:
+        return
+    steps = () if view.workflow is None else view.workflow.steps
+    if not all(map(WHO.get().sees, {view.spec.queue, *(step.spec.queue for step in steps)})):
         raise ProblemError(
             "forbidden",
-            f"schedule {schedule_id!r:.130} is in a queue that this key is not for: choose another "
-            "id, or use a key for that queue",
+            f"schedule {schedule_id!r:.130} uses a queue that this key is not for: choose another "
+            "id, or use a key for all its queues",
         )
 
 

@@ -113,12 +113,17 @@ def schedules(
     """Return a page of schedules after `after_id`, ordered by id, optionally only of `queues`."""
     table = state.tables.schedules
     ids = table.irange(minimum=after_id or None, inclusive=(False, True))
-    rows = (row for i in ids if _is_of(queues, row := table[i]))
+    rows = (row for i in ids if _is_of(state, queues, row := table[i]))
     return [_schedule(state, row) for row in islice(rows, limit)]
 
 
-def _is_of(queues: SomeQueues | None, row: ScheduleRow) -> bool:
-    return queues is None or queues.have(row.spec.queue)
+def _is_of(state: State, queues: SomeQueues | None, row: ScheduleRow) -> bool:
+    if queues is None:
+        return True
+    if not queues.have(row.spec.queue):
+        return False
+    workflow = state.tables.schedule_workflows.find(row.id)
+    return workflow is None or all(map(queues.have, {step.spec.queue for step in workflow.steps}))
 
 
 def next_schedules(
@@ -127,7 +132,7 @@ def next_schedules(
     """Return the schedules that fire next, the soonest first."""
 
     def place(row: ScheduleRow) -> tuple[int, str] | None:
-        is_shown = row.next_fire_ms and not row.paused and _is_of(queues, row)
+        is_shown = row.next_fire_ms and not row.paused and _is_of(state, queues, row)
         return (row.next_fire_ms, row.id) if is_shown else None
 
     soonest = yield from first_by(list(dict.values(state.tables.schedules)), place, limit)
