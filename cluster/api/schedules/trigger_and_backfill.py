@@ -40,6 +40,7 @@ from cluster.machine.schedules.commands import (
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
+from cluster.machine.schedules.overlap import CATCHUP_RUNS_MAX
 from cluster.machine.views import BackfillView, ScheduleView
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.stored_secret_references import respelled
@@ -76,7 +77,7 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
     if start_ms := await _interval_start(call.services, schedule, call.services.clock.now_ms()):
         command = TriggerDatedSchedule(**asdict(command), start_ms=start_ms)
-    async with room_for_jobs(call.services, 1, wanted):
+    async with room_for_jobs(call.services, _jobs_per_run(schedule), wanted):
         result = await propose(call.services, command)
     assert isinstance(result, Fired)
     if result.job_id:
@@ -90,6 +91,11 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     return respond(
         wire.Triggered(None, shown(schedule_id), "buffered" if is_waiting else "skipped"), 201
     )
+
+
+def _jobs_per_run(schedule: ScheduleView) -> int:
+    """Returns how many jobs a run counts as under the tenant's quota."""
+    return 1 if schedule.workflow is None else len(schedule.workflow.steps)
 
 
 def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes) -> JobChanges:
@@ -167,7 +173,11 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
             **asdict(command), starts=[starts[at] for at in nominals], max_parallel=max_parallel,
             newest_first=request.order == "newest_first", skip_succeeded=request.skip_succeeded,
         )  # fmt: skip
-    result = await propose(services, command)
+    at_once = min(
+        len(nominals), max_parallel or (CATCHUP_RUNS_MAX if overlap == "allow_all" else 1)
+    )
+    async with room_for_jobs(services, at_once * _jobs_per_run(view)):
+        result = await propose(services, command)
     assert isinstance(result, BackfillStarted)
     answer = replace(answer, backfill_id=result.backfill_id)
     location = f"/v1/schedules/{shown(schedule_id)}/backfills/{result.backfill_id}"

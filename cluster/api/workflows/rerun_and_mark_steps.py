@@ -17,6 +17,7 @@ from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
+from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.name_validation import refuse
 from cluster.api.schedules.create_and_update import find as find_schedule
 from cluster.api.schedules.runs_by_date import (
@@ -268,7 +269,9 @@ async def _rerun(
     if request.dry_run:
         require_follow_ups(services.raft.state, command)
     elif runs:
-        await _propose(services, command)
+        added = sorted((len(run.steps) - len(run.cancels) for run in runs), reverse=True)
+        async with room_for_jobs(services, sum(added[: command.max_parallel or None])):
+            await _propose(services, command)
     if (more := len(warnings) - WARNINGS_MAX) > 0:
         warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]
     return wire.RerunAnswer(request.dry_run, runs, warnings)
