@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from ..errors import PayloadInvalid, ValidationError
 from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, COMPACT_BATCH_PREFIX
 from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
-from . import payloads
+from . import payloads, secret_reference
 from .app_release import resolve_release
 from .current_job import CURRENT, comes_first, inherited_time
 from .custom_codecs import to_plain
@@ -416,6 +416,8 @@ def _cached(request: JobRequest, seconds: float) -> JobRequest:
         text = b"" if request.payload is msgspec.UNSET else bytes(request.payload)
         with suppress(msgspec.DecodeError, RecursionError):  # The node refuses invalid JSON.
             text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
+        # The marker of a `Secret` differs in each process. No JSON text can imitate a NUL byte.
+        text = text.replace(secret_reference.MARKER_BYTES, b"\0")
         release = (request.requires or {}).get(RELEASE)
         time = inherited_time() if b"{{" in text else None  # Placeholders stand for it.
         scope = _encoder.encode((request.queue or "default", float(seconds), release, time))

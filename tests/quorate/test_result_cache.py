@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, JobFailed, Scheduler, TaskDefinitionError
+from quorate import Context, JobFailed, Scheduler, Secret, TaskDefinitionError
+from quorate.clients import secret_reference
 from quorate.testing import eager
 
 
@@ -108,3 +109,14 @@ def test_a_parameter_named_cache_is_still_an_argument(shop: Shop) -> None:
 def test_a_bad_duration_is_refused_at_the_definition(shop: Shop, cache: Any) -> None:
     with pytest.raises(TaskDefinitionError):
         shop.app.task("other", cache=cache)(lambda: None)
+
+
+def test_processes_share_the_result_of_a_job_that_uses_a_secret(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = shop.quote.job(Secret("rates")).unique_key
+    monkeypatch.setattr(secret_reference, "MARKER", "a" * 32)  # Each process has its own marker.
+    monkeypatch.setattr(secret_reference, "MARKER_BYTES", b"a" * 32)
+    assert shop.quote.job(Secret("rates")).unique_key == key
+    for other in (Secret("other"), "secret://rates", "{secret:rates:}", "{secret:rates:\0}"):
+        assert shop.quote.job(other).unique_key != key
