@@ -111,6 +111,11 @@ def _texts(nominal_ms: int, start_ms: int, zone_name: str) -> dict[str, str]:
     return texts
 
 
+def with_placeholders_quoted(text: bytes) -> bytes:
+    """Returns the same JSON value, spelled so that `LogicalTime.filled` leaves it unchanged."""
+    return PLACEHOLDER.sub(lambda found: found[0].replace(b".", rb"\u002e"), text)
+
+
 def placeholder(name: str) -> str:
     """Returns the placeholder for one of `NAMES`."""
     return f"{{{{ quorate.{name} }}}}"

@@ -26,6 +26,7 @@ import msgspec
 
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.schedule_logical_time import with_placeholders_quoted
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -156,7 +157,7 @@ def opened(text: bytes, find: Find) -> bytes:
         elif kind == OPENING and text[found.end() + 3 : found.end() + 4] == b"}":
             plain, behind = plain.removesuffix(b","), behind - 1  # No field was added.
         elif is_data or kind == TEXT:
-            plain = quoted(plain)
+            plain = with_placeholders_quoted(quoted(plain))
         parts += (text[at : found.start() - before], literal(plain))
         at = found.end() + behind
     parts.append(text[at:])

@@ -11,6 +11,7 @@ from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
 from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.schedule_logical_time import with_placeholders_quoted
 
 REASON_CHARACTERS_MAX = 500
 
@@ -46,11 +47,13 @@ def as_json(output: bytes | None) -> bytes:
 
 def as_data(level: int, text: bytes) -> bytes:
     """Escape an output, outcome or event for use in another job's payload, so that nothing in it
-    is resolved as a secret. The state machine cannot read encrypted data, so it escapes the
-    first colon of each envelope. That keeps the JSON value, and tells the node to quote what it
-    decrypts."""
+    is resolved as a secret or a placeholder. The state machine cannot read encrypted data, so it
+    escapes the first colon of each envelope. That keeps the JSON value, and tells the node to quote
+    what it decrypts."""
     if level < ISOLATION:
         return text
+    if b"{{" in text:
+        text = with_placeholders_quoted(text)
     return quoted(_ENVELOPE.sub(rb"\1\\u003a", text) if b"qbox-" in text else text)
 
 
