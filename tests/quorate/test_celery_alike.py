@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, ClassVar
 
@@ -401,3 +402,33 @@ def test_tests_may_replace_settings_and_methods(
         assert send() == "replaced"
     with pytest.raises(lib.exceptions.Retry):
         send()
+
+
+@pytest.mark.parametrize("form", ["list", "generator", "single", "group of one"])
+def test_changing_a_header_leaves_the_callers_signature_alone(
+    lib: SimpleNamespace, form: str
+) -> None:
+    member, body, errback = map(lib.app.signature, ("member", "body", "errback"))
+    headers = {"list": [member], "generator": (each for each in [member]), "single": member}
+    canvas = lib.top.chord(headers[form], body) if form in headers else lib.top.group(member)
+    for each in canvas.tasks:
+        each.link_error(errback)
+    assert [each.options for each in canvas.tasks] == [{"link_error": [errback]}]
+    assert member.options == {}
+
+
+@pytest.mark.parametrize("package", ["misspelt", "misspelt.orders", "json.misspelt.orders"])
+def test_autodiscovery_reports_a_misspelt_package(lib: SimpleNamespace, package: str) -> None:
+    with pytest.raises(ModuleNotFoundError, match="misspelt"):
+        lib.app.autodiscover_tasks([package], force=True)
+
+
+def test_autodiscovery_falls_back_to_the_parent_package(
+    lib: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "discovered").mkdir()
+    (tmp_path / "discovered" / "tasks.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    lib.app.autodiscover_tasks(["discovered.OrdersConfig"], force=True)
+    del sys.modules["discovered"]
+    assert sys.modules.pop("discovered.tasks", None) is not None

@@ -231,8 +231,40 @@ def test_modules_are_imported_when_celery_imports_them(
     (tmp_path / "broken_package" / "tasks.py").write_text("import missing_library")
     monkeypatch.syspath_prepend(tmp_path)
     app = Celery("late", task_cls="missing_module:Base", set_as_current=False)
-    app.autodiscover_tasks(["missing_package.orders", "json"], force=True)
+    app.autodiscover_tasks(["json.missing", "json"], force=True)
     with pytest.raises(ModuleNotFoundError, match="missing_library"):
         app.autodiscover_tasks(["broken_package"], force=True)
     with pytest.raises(ModuleNotFoundError, match="missing_module"):
         app.task(name="first")(print)
+
+
+def test_a_group_is_restored_through_its_application(app: Celery) -> None:
+    with Celery("other"), eager(app.scheduler):
+        saved = app.GroupResult("saved", [app.AsyncResult("first")]).save()
+        restored = app.GroupResult.restore("saved")
+    assert restored == saved
+    assert restored.app is saved.app is app
+
+
+def test_unsupported_attributes_name_their_replacement(app: Celery) -> None:
+    task = app.task(name="show")(print)
+    for owner, names in (
+        (app, ["bugreport"]),
+        (task, ["backend", "push_request", "pop_request", "request_stack", "send_event"]),
+        (app.AsyncResult("first"), ["backend", "args", "kwargs", "retries"]),
+        (app.GroupResult("all"), ["backend"]),
+    ):
+        for name in names:
+            with pytest.raises(AttributeError, match=f"{name} has no counterpart: use "):
+                getattr(owner, name)
+    task.backend = "the program's own attribute"
+    assert task.backend == "the program's own attribute"
+
+
+def test_inspect_refuses_arguments_that_it_cannot_honour(app: Celery) -> None:
+    with pytest.raises(NotImplementedError, match="destination="):
+        app.control.inspect(pattern="mail*")
+    with pytest.raises(NotImplementedError, match="destination="):
+        app.control.ping(pattern="mail*")
+    with pytest.raises(NotImplementedError, match=r"app\.tasks"):
+        app.control.inspect().registered("rate_limit")

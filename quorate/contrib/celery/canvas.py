@@ -364,7 +364,10 @@ class group(_Several):
     kind = "group"
 
     def __init__(self, *tasks: Any, app: Celery | None = None, **options: Any) -> None:
-        super().__init__("celery.group", (), {"tasks": _members(tasks, app)}, options, app=app)
+        members = _members(tasks, app)
+        if len(tasks) == 1 and isinstance(tasks[0], Signature) and not isinstance(tasks[0], group):
+            members = [tasks[0].clone()]  # Celery copies a single signature, but not several.
+        super().__init__("celery.group", (), {"tasks": members}, options, app=app)
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         return self.apply_async(args, **options)
@@ -417,9 +420,11 @@ class chord(_Several):
     ) -> None:
         members: list[Signature]
         if isinstance(header, Generator):
-            members = LazyHeader(signature(each, app=app) for each in header)
+            members = LazyHeader(signature(each, app=app).clone() for each in header)
         else:
             members = _header_members(header, app)
+            if not isinstance(header, group):  # As in Celery, only a group shares its signatures.
+                members = [each.clone() for each in members]
         parts = {"tasks": members, "body": maybe_signature(body, app)}
         super().__init__("celery.chord", (), parts, options, app=app)
 

@@ -54,7 +54,12 @@ class Inspect:
     def ping(self) -> dict[str, Any] | None:
         return {each.name: {"ok": "pong"} for each in self._workers()} or None
 
-    def registered(self) -> dict[str, Any] | None:
+    def registered(self, *attributes: str) -> dict[str, Any] | None:
+        if attributes:
+            raise NotImplementedError(
+                "inspect().registered() does not support task attributes. Call it without "
+                "arguments, and read the attributes from app.tasks."
+            )
         return {each.name: _celery_tasks(each) for each in self._workers()} or None
 
     def active_queues(self) -> dict[str, Any] | None:
@@ -107,11 +112,16 @@ class Control:
         raise AttributeError(name)
 
     def inspect(self, destination: Iterable[str] | None = None, **more: Any) -> Inspect:
+        if more.get("pattern"):
+            raise NotImplementedError(
+                "Selecting workers with pattern= is not supported. Name them in destination=[...]."
+            )
         return Inspect(self._app, destination)
 
     def ping(self, destination: Iterable[str] | None = None, **more: Any) -> list[dict[str, Any]]:
         """One reply for each worker that is connected."""
-        return [{name: reply} for name, reply in (self.inspect(destination).ping() or {}).items()]
+        replies = self.inspect(destination, **more).ping() or {}
+        return [{name: reply} for name, reply in replies.items()]
 
     def revoke(self, task_id: str | Iterable[str], terminate: bool = False, **more: Any) -> None:
         """Keeps the tasks from starting. With `terminate`, running tasks are stopped too."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from . import states
 from .canvas import NO_STAMPS
 from .exceptions import ChordError, TimeoutError
+from .unsupported_attribute import UnsupportedAttribute
 
 if TYPE_CHECKING:
     from .app import Celery
@@ -27,6 +28,8 @@ class ResultBase:
 
     parent: Any = None
     id: str
+
+    backend = UnsupportedAttribute("use the methods of the result, or quorate.Client")
 
     def ready(self) -> bool:
         raise NotImplementedError
@@ -52,6 +55,10 @@ class ResultBase:
 
 class AsyncResult(ResultBase):
     """The result of one task. `job_id` is the job that the task was sent as, if that is known."""
+
+    args = UnsupportedAttribute("use self.request.args inside the task")
+    kwargs = UnsupportedAttribute("use self.request.kwargs inside the task")
+    retries = UnsupportedAttribute("use self.request.retries inside the task")
 
     def __init__(
         self,
@@ -313,6 +320,8 @@ class ResultSet(ResultBase):
 class GroupResult(ResultSet):
     """The results of a group. After `save()`, `restore()` finds them by the group's id."""
 
+    _default_app: Celery | None = None  # Set in the subclass `app.GroupResult`.
+
     def __init__(
         self,
         id: str | None = None,
@@ -321,7 +330,7 @@ class GroupResult(ResultSet):
         app: Celery | None = None,
         **more: Any,
     ) -> None:
-        super().__init__(results, app)
+        super().__init__(results, app or self._default_app)
         self.id = id or ""
         self.parent = parent
 
@@ -357,6 +366,7 @@ class GroupResult(ResultSet):
         from .app import current_application
         from .custom_state_storage import Store
 
+        app = app or cls._default_app
         store = Store(app or current_application())
         jobs = store.run(store.jobs_of(f"group:{id}"))
         value = store.run(store.record_in(jobs[0]))["result"] if jobs else None

@@ -36,6 +36,7 @@ INSTEAD = {
         "there is no broker: use app.scheduler.client, or `quorate queues list`",
     ),
     **dict.fromkeys(("backend", "events"), "use AsyncResult, or quorate.Client"),
+    "bugreport": "use `quorate --version` and app.conf",
     "Worker": "write quorate.Worker(app)",
     "steps": "use app.scheduler.hooks",
 }
@@ -265,8 +266,10 @@ class Celery:
     def AsyncResult(self, id: str, **more: Any) -> AsyncResult:
         return AsyncResult(id, app=self)
 
-    def GroupResult(self, id: str | None = None, results: Any = (), **more: Any) -> GroupResult:
-        return GroupResult(id, results, app=self)
+    @cached_property
+    def GroupResult(self) -> type[GroupResult]:
+        """A subclass whose results and `restore()` use this application."""
+        return type("GroupResult", (GroupResult,), {"_default_app": self})
 
     def connection(self, *args: Any, **more: Any) -> Connection:
         """Returns a stand-in for a broker connection, which supports `ensure_connection()`."""
@@ -363,11 +366,20 @@ def _import_views() -> None:
 
 
 def _import_related(package: str, related_name: str | None) -> None:
-    """As in Celery, a package or module that does not exist is skipped. An import that fails inside
-    an existing module is an error."""
-    name = package if related_name is None else f"{package}.{related_name}"
+    """As in Celery, a package without the related module is skipped, and a missing package is
+    replaced by its parent. If the parent is missing too, the name is an error."""
+    try:
+        importlib.import_module(package)
+    except ModuleNotFoundError as error:
+        is_missing = f"{package}.".startswith(f"{error.name}.")  # Otherwise its own import failed.
+        package = package.rpartition(".")[0]
+        if not (is_missing and package and related_name):
+            raise
+    if related_name is None:
+        return
+    name = f"{package}.{related_name}"
     try:
         importlib.import_module(name)
     except ModuleNotFoundError as error:
-        if related_name is None or not f"{name}.".startswith(f"{error.name}."):
+        if error.name != name:
             raise

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from ....extend import signature_of
 from ..exceptions import Ignore, ImproperlyConfigured, MaxRetriesExceededError, Reject, Retry
 from ..request import Request, request_of, running
+from ..unsupported_attribute import UnsupportedAttribute
 
 if TYPE_CHECKING:
     from ..canvas import Signature, chunks
@@ -30,6 +31,7 @@ INSTEAD = {
     "Strategy": "use the hooks of app.scheduler",
     "Request": "use the hooks of app.scheduler",
 }
+_SET_REQUEST = "use task.apply(task_id=..., retries=..., headers=...) to set the request"
 _cached_header = lru_cache(maxsize=1_024)(signature_of)  # Every `delay` checks its arguments.
 
 
@@ -61,6 +63,12 @@ class Task:
     retry_jitter: bool = True
 
     MaxRetriesExceededError = MaxRetriesExceededError
+
+    backend = UnsupportedAttribute("use update_state() and AsyncResult")
+    send_event = UnsupportedAttribute("use update_state() to report progress")
+    push_request = UnsupportedAttribute(_SET_REQUEST)
+    pop_request = UnsupportedAttribute(_SET_REQUEST)
+    request_stack = UnsupportedAttribute(_SET_REQUEST)
 
     _app: Celery | None = None
 
