@@ -38,6 +38,8 @@ T = TypeVar("T")
 CHECKPOINT = "quorate.sensor"  # the name under which the start of the wait is saved
 BAD = ("failed", "cancelled")
 REQUEST_SECONDS = 30.0
+MYSQL_QUERY_SECONDS = 600
+LOCKED = ("database is locked", "Could not set lock on file")  # in errors of SQLite and DuckDB
 NOT_YET = frozenset({404, 408, 425, 429})  # HTTP statuses below 500 that may pass
 
 
@@ -154,7 +156,9 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
     return Sensor(strip_credentials(pattern), check)
 
 
-def sql(database: str, query: str, parameters: Sequence[Any] = ()) -> Sensor[tuple[Any, ...]]:
+def sql(
+    database: str, query: str, parameters: Sequence[Any] | Mapping[str, Any] = ()
+) -> Sensor[tuple[Any, ...]]:
     """Returns a sensor that waits until the first value of a query is true: not missing, null,
     zero, false or empty. Its result is the first row.
 
@@ -162,22 +166,29 @@ def sql(database: str, query: str, parameters: Sequence[Any] = ()) -> Sensor[tup
         database: A `postgresql://`, `mysql://`, `sqlite:///` or `duckdb:///` address.
         query: A SELECT statement, with the driver's placeholders: `?` for SQLite and DuckDB, and
             `%s` for the others.
-        parameters: The values for the placeholders.
+        parameters: The values for the placeholders, as a mapping if the placeholders have names.
     """
 
     def check() -> tuple[Any, ...] | None:
+        values = dict(parameters) if isinstance(parameters, Mapping) else tuple(parameters or ())
         try:
             with closing(_connect(database)) as connection:
                 cursor = connection.cursor()
-                cursor.execute(query, *([tuple(parameters)] if parameters else []))
+                cursor.execute(query, *([values] if values else []))
                 row = cursor.fetchone()
         except Exception as error:  # Each driver has its own exception classes.
-            if "database is locked" in str(error):
+            if any(text in str(error) for text in LOCKED):
                 raise NotReady("another connection has locked the database") from None
             raise
-        return tuple(row) if row and row[0] and row[0] != "0" else None
+        return tuple(row) if row and _is_true(row[0]) else None
 
     return Sensor(f"a query on {strip_credentials(database)}", check)
+
+
+def _is_true(value: object) -> bool:
+    if isinstance(value, bytes):  # MySQL drivers return a BIT column as bytes.
+        return any(value)
+    return bool(value) and value != "0"
 
 
 def _connect(database: str) -> Any:
@@ -185,10 +196,10 @@ def _connect(database: str) -> Any:
         if database.startswith("duckdb://"):
             from .tables.table_urls import open_store
 
-            return open_store(database).connection
+            return open_store(database, waits=False).connection
         from .outbox.database_drivers import database_at
 
-        return database_at(database).connect()
+        return database_at(database, read_seconds=MYSQL_QUERY_SECONDS).connect()
     except ValueError as error:
         raise NonRetryable(str(error)) from None
 

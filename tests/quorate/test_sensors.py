@@ -10,6 +10,7 @@ from contextlib import closing
 from datetime import date, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -78,6 +79,47 @@ async def test_an_sql_sensor_reads_duckdb(tmp_path: Path) -> None:
     pytest.importorskip("duckdb").connect(str(tmp_path / "warehouse.db")).close()
     address = f"duckdb:///{tmp_path}/warehouse.db"
     assert await check(sensors.sql(address, "SELECT ? > 1", [2])) == (True,)
+
+
+async def test_an_sql_sensor_binds_named_parameters(tmp_path: Path) -> None:
+    (tmp_path / "shop.db").touch()
+    sensor = sensors.sql(f"sqlite:///{tmp_path}/shop.db", "SELECT :day", {"day": "monday"})
+    assert await check(sensor) == ("monday",)
+
+
+async def test_an_sql_sensor_waits_while_duckdb_is_locked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    duckdb = pytest.importorskip("duckdb")
+    (tmp_path / "warehouse.db").touch()
+    locked = duckdb.IOException("Could not set lock on file")
+    one_try_for_each_check = Mock(side_effect=[locked, locked, AssertionError])
+    monkeypatch.setattr(duckdb, "connect", one_try_for_each_check)
+    assert "has locked" in await check(
+        sensors.sql(f"duckdb:///{tmp_path}/warehouse.db", "SELECT 1")
+    )
+
+
+@pytest.fixture
+def mysql_connect(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    connect = Mock()
+    connect().cursor().fetchone.return_value = None
+    monkeypatch.setattr(pytest.importorskip("pymysql"), "connect", connect)
+    return connect
+
+
+async def test_a_mysql_bit_of_zero_is_false(mysql_connect: Mock) -> None:
+    sensor = sensors.sql("mysql://db/shop", "SELECT is_ready FROM loads")
+    mysql_connect().cursor().fetchone.return_value = (b"\0",)
+    assert await check(sensor) == "waiting for a query on mysql://db/shop"
+    mysql_connect().cursor().fetchone.return_value = (b"\1",)
+    assert await check(sensor) == (b"\1",)
+
+
+@pytest.mark.parametrize(("options", "seconds"), [("", 600), ("?read_timeout=5", 5)])
+async def test_a_mysql_query_may_be_slow(mysql_connect: Mock, options: str, seconds: int) -> None:
+    await check(sensors.sql(f"mysql://db/shop{options}", "SELECT count(*) FROM orders"))
+    assert mysql_connect.call_args.kwargs["read_timeout"] == seconds
 
 
 @pytest.fixture

@@ -38,11 +38,11 @@ class Database(NamedTuple):
     role: str = ""
 
 
-def database_at(address: str, *, creates: bool = False) -> Database:
+def database_at(address: str, *, creates: bool = False, read_seconds: int = 0) -> Database:
     """Returns the database for a URL or a Django alias. With `creates`, a missing SQLite file is
-    created. Raises ValueError for an invalid address, and QuorateError if no driver is
-    installed."""
-    scheme, mark, _ = address.partition("://")
+    created. `read_seconds` replaces the relay's short read timeout for a MySQL URL. Raises
+    ValueError for an invalid address, and QuorateError if no driver is installed."""
+    scheme, mark, rest = address.partition("://")
     if not mark and extend.is_django_in_use():
         found: Database = import_module("quorate.contrib.django.outbox").database_of(address)
         return found
@@ -51,8 +51,8 @@ def database_at(address: str, *, creates: bool = False) -> Database:
         raise ValueError(f"{mask_urls(address)!r} is not a database address: write {EXAMPLES}")
     if dialect is SQLITE:
         return _sqlite(address, creates)
-    make = _postgresql if dialect is POSTGRESQL else _mysql
-    return Database(dialect, make(address.partition("://")[2]), mask_urls(address))
+    connect = _postgresql(rest) if dialect is POSTGRESQL else _mysql(rest, read_seconds)
+    return Database(dialect, connect, mask_urls(address))
 
 
 def _sqlite(address: str, creates: bool) -> Database:
@@ -146,9 +146,11 @@ def _check_postgresql(address: str, driver: str) -> None:
         ) from None
 
 
-def _mysql(rest: str) -> Callable[[], Any]:
+def _mysql(rest: str, read_seconds: int) -> Callable[[], Any]:
     driver = _driver("mysql", "pymysql", "MySQLdb")
     options, requires_tls = mysql_options(rest, driver)
+    if read_seconds:
+        options.setdefault("read_timeout", read_seconds)
 
     def connect() -> Any:
         connection = import_module(driver).connect(**{**mysql_timeouts(), **options})

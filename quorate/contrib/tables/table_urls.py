@@ -55,13 +55,16 @@ def place_of(source: str | Query) -> Place:
     return Place(database, quoted_table(unquote(table)), mask_urls(source))
 
 
-def open_store(address: str, *, creates: bool = False, writes: bool = False) -> Store:
-    """Connect to a database. `creates` makes a missing file and implies `writes`.
+def open_store(
+    address: str, *, creates: bool = False, writes: bool = False, waits: bool = True
+) -> Store:
+    """Connect to a database. `creates` makes a missing file and implies `writes`. Without
+    `waits`, a locked DuckDB file raises DuckDB's own error at once.
 
     Raises ValueError for an invalid address, and QuorateError if a file cannot be opened."""
     scheme = address.partition("://")[0].partition("+")[0]
     if scheme == "duckdb":
-        return open_duckdb(_path(address), creates=creates, writes=writes)
+        return open_duckdb(_path(address), creates=creates, writes=writes, waits=waits)
     if scheme not in ("sqlite", "postgresql", "postgres"):
         raise ValueError(f"{mask_urls(address)!r} is not a supported database. Write {EXAMPLES}.")
     if scheme != "sqlite" and find_spec("psycopg") is None:
@@ -89,7 +92,9 @@ def duckdb() -> Any:
     return module
 
 
-def open_duckdb(path: str, *, creates: bool = False, writes: bool = False) -> Store:
+def open_duckdb(
+    path: str, *, creates: bool = False, writes: bool = False, waits: bool = True
+) -> Store:
     """Open a DuckDB file. A process that writes locks out all others, so this waits for it."""
     library = duckdb()
     if not creates and not Path(path).exists():
@@ -106,6 +111,8 @@ def open_duckdb(path: str, *, creates: bool = False, writes: bool = False) -> St
         except library.IOException as error:
             if "lock" not in str(error):
                 raise QuorateError(str(error)) from error
+            if not waits:
+                raise
             if time.monotonic() > give_up_at:
                 raise QuorateError(
                     f"Another process still has the DuckDB file {path} open, so the load stopped "
