@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from cluster.insight.scaling.pools_across_releases import LabelledPools, SameCode
 from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.soon_due_estimate import Kind
@@ -72,6 +73,8 @@ class WorkerPools:
     def taker(self, kind: Kind) -> Offer | None:
         """Returns the offer that should run such jobs, preferring current workers to departed ones.
         Returns None if more workers would not help."""
+        if (kind.queue, kind.name) == MESSAGES:
+            return None
         if (offer := self.known_taker(kind)) is not None:
             return offer
         if kind.queue in self._queues or ANY in self._queues:
@@ -125,16 +128,22 @@ class WorkerPools:
         return pool
 
 
+def _is_scalable(spec: WorkerSpec) -> bool:
+    """The worker that sends notifications runs inside the leader, and belongs to no pool."""
+    return spec.tasks != (MESSAGES[1],)
+
+
 def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools]:
     """Builds the pools from the state. `asked` are the labels that some job requires or avoids."""
     found, same, jobs = WorkerPools(), SameCode(), state.tables.jobs
-    rows = list(state.tables.workers.values())
+    rows = [row for row in state.tables.workers.values() if _is_scalable(row.spec)]
     labelled = LabelledPools(state)
     for count, row in enumerate(rows, 1):
         if not count % PORTION:
             yield
         labelled.add(pool_of(row.spec))
-    past = [each.spec for each in labelled.add_departed(state.tables[PastPools].rows())]
+    departed = [each for each in state.tables[PastPools].rows() if _is_scalable(each.spec)]
+    past = [each.spec for each in labelled.add_departed(departed)]
 
     def key_of(spec: WorkerSpec) -> PoolKey:
         return labelled.pool(same.pool(pool_of(spec)))

@@ -119,3 +119,13 @@ async def test_the_old_name_of_a_pool_without_a_label_says_where_the_jobs_wait(a
     await submit(api, 600, queue="a")
     why = (await scaling(api, "pool=a"))["a"]["why"]
     assert "jobs wait in pool a,b" in why and "--label pool=NAME" in why
+
+
+async def test_the_worker_that_sends_notifications_is_no_pool(api: Api) -> None:
+    """That worker runs inside the leader, so an autoscaler cannot start more of it."""
+    worker = await api.worker(queues=("notifications",), tasks=("quorate.notify",))
+    assert await scaling(api) == {}
+    await api("DELETE", f"/v1/workers/w{worker.id}")
+    assert await scaling(api) == {}
+    await submit(api, 600, queue="notifications")  # An application may use this queue name too.
+    assert (await scaling(api))["notifications"]["wanted_workers"] == 2
