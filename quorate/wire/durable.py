@@ -21,6 +21,7 @@ MOVES_MAX = 1_000
 WAIT_SECONDS_MAX = 10 * YEAR_SECONDS
 CLEAN_UP_NAME = b'"(has clean-up)"'
 CANCELLATION_NAME = b'"(cancelled)"'
+CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
 # The first part of the name of an event that only a cancelled wait had got before `BeginAgain`.
 UNCLAIMED_EVENT = "(unclaimed event)"
 ONLY_DEAD_FROM_STEP = (
@@ -103,6 +104,14 @@ class CallRequest(Request):
 
 
 Name = str | int | tuple["Name", ...]  # The name of a step, as code gives it.
+
+
+def decision_name(call: bytes, kind: str) -> bytes:
+    """Returns the name of the record that saves a decision, such as CUT_OFF, about a call. Both
+    names are compact JSON."""
+    parts = call[1:-1] if call.startswith(b"[") else call
+    name = b'[%b,"%b"]' % (parts, kind.encode())
+    return name if len(name) <= NAME_BYTES_MAX else b'["...","%b"]' % kind.encode()
 
 
 def name_text(name: Any) -> str:

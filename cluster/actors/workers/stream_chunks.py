@@ -18,6 +18,8 @@ from contextlib import contextmanager
 import msgspec
 from msgspec import Raw, Struct
 
+from cluster.actors.payloads.tenant_key_cache import DataKeys
+from cluster.actors.workers.interrupted_steps import interrupted_steps
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.state import State
@@ -46,13 +48,15 @@ _encode = msgspec.json.encode
 
 class Part(Struct):
     """Consecutive chunks of one step. If `restarts` is set, the part has no chunks and marks that
-    the step starts again. Readers are not told of a restart whose `step` is None."""
+    the step starts again. Readers are not told of a restart whose `step` is None. The first
+    restart of an attempt also voids the `interrupted` steps of the attempt before."""
 
     attempt: int
     first: int
     step: bytes | None
     texts: list[bytes]
     restarts: bool = False
+    interrupted: tuple[bytes, ...] = ()
 
     @property
     def last(self) -> Place:
@@ -60,7 +64,8 @@ class Part(Struct):
 
     @property
     def size(self) -> int:
-        return PART_BYTES + sum(map(len, self.texts)) + CHUNK_BYTES * len(self.texts)
+        texts = self.interrupted or self.texts
+        return PART_BYTES + sum(map(len, texts)) + CHUNK_BYTES * len(texts)
 
 
 class BufferedStream:
@@ -71,13 +76,15 @@ class BufferedStream:
         self.over = 0  # The latest attempt whose stream is complete.
         self.size = 0
         self.is_whole = is_whole  # Whether this leader has seen the stream from its start.
+        self.attempt = 0  # The latest attempt that has streamed while it was running.
+        self.streamed: dict[bytes, int] = {}  # Its steps; see `interrupted_steps`.
         self._parts: list[Part] = []
         self._steps: set[bytes] = set()  # The steps with chunks that no restart has voided.
         self._ends: dict[int, int] = {}  # the last number of each attempt
         self._cached_range: tuple[Place, bytes, Place] = (START, b"", START)
         self._text = b""
 
-    def add(self, item: PiecesItem) -> None:
+    def add(self, item: PiecesItem, interrupted: Sequence[bytes] = ()) -> None:
         """Add a worker's chunks, and skip duplicates."""
         if item.attempt < self.last[0]:
             return
@@ -91,7 +98,9 @@ class BufferedStream:
             if item.number > known:
                 is_news = item.step in self._steps or not self.is_whole
                 self._steps.discard(item.step)
-                self._append(item, item.number, item.step if is_news else None, [])
+                others = tuple(step for step in interrupted if step in self._steps)
+                self._steps.difference_update(others)
+                self._append(item, item.number, item.step if is_news else None, [], others)
         elif texts:
             self._steps.add(item.step)
             self._append(item, max(item.number, known + 1), item.step, texts)
@@ -101,7 +110,12 @@ class BufferedStream:
         return self._ends.get(attempt, 0)
 
     def _append(
-        self, item: PiecesItem, number: int, step: bytes | None, texts: list[bytes]
+        self,
+        item: PiecesItem,
+        number: int,
+        step: bytes | None,
+        texts: list[bytes],
+        interrupted: tuple[bytes, ...] = (),
     ) -> None:
         part = self._parts[-1] if self._parts else None
         is_next = part is not None and part.last == (item.attempt, number - 1)
@@ -109,7 +123,7 @@ class BufferedStream:
             part.texts += texts
             self.size += sum(map(len, texts)) + CHUNK_BYTES * len(texts)
         else:
-            part = Part(item.attempt, number, step, texts, item.restarts)
+            part = Part(item.attempt, number, step, texts, item.restarts, interrupted)
             self._parts.append(part)
             self.size += part.size
         self.last = part.last
@@ -121,7 +135,7 @@ class BufferedStream:
         """Drop the oldest chunks until the buffer fits into `bytes_max`."""
         while self._parts and self.size > bytes_max:
             part = self._parts[0]
-            if part.size - PART_BYTES <= self.size - bytes_max:
+            if part.restarts or part.size - PART_BYTES <= self.size - bytes_max:
                 self.size -= part.size
                 del self._parts[0]
                 continue
@@ -159,6 +173,9 @@ class BufferedStream:
                 events += _event(b"gap", id_, b'{"pieces":%b}' % _encode(missing))
             step = b"" if not part.step else b',"step":%b' % part.step
             if part.restarts:
+                for name in part.interrupted:  # A reader that resumes here gets all of them again.
+                    id_ = b"p%d.%d%b" % (attempt, first - 1, tail)
+                    events += _event(b"restart", id_, b'{"step":%b}' % name)
                 if part.step is not None:
                     id_ = b"p%d.%d%b" % (attempt, first, tail)
                     events += _event(b"restart", id_, b"{%b}" % step[1:])
@@ -217,9 +234,12 @@ class StreamBuffers:
 
     # -- workers ---------------------------------------------------------------------------------
 
-    def take(self, worker_id: int, items: Sequence[PiecesItem]) -> None:
+    def take(
+        self, worker_id: int, items: Sequence[PiecesItem], data_keys: DataKeys | None = None
+    ) -> None:
         """Add chunks from a worker's running or just finished jobs. A `worker_id` of 0 matches any
-        worker. Raises ValueError if a chunk is not valid JSON."""
+        worker. `data_keys` decrypts the names of saved steps. Raises ValueError if a chunk is not
+        valid JSON."""
         jobs = self._raft.state.tables.jobs
         for item in items:
             key: Key = item.job_id
@@ -235,7 +255,8 @@ class StreamBuffers:
             check(item)
             sent = self._sent.get(key) or self._begin(key)
             before = sent.size
-            sent.add(item)
+            is_running = job is not None and job.state == RUNNING
+            sent.add(item, self._track_steps(sent, item, data_keys) if is_running else ())
             self._size += sent.size - before
             if item.job_id in self._readers:
                 self._news.add(item.job_id)
@@ -245,6 +266,21 @@ class StreamBuffers:
             loop = asyncio.get_running_loop()
             pause_s = max(PAUSE_S, PAUSE_FOR_EACH_S * self._readers_count)
             self._timer = loop.call_at(max(self._woken_s + pause_s, loop.time()), self._notify)
+
+    def _track_steps(
+        self, sent: BufferedStream, item: PiecesItem, data_keys: DataKeys | None
+    ) -> Sequence[bytes]:
+        """Record which step is streaming. For an attempt's first item, return the steps that were
+        interrupted before that attempt."""
+        row = self._raft.state.tables.functions.find(item.job_id)
+        interrupted: Sequence[bytes] = ()
+        if item.attempt > sent.attempt:
+            if sent.streamed:
+                interrupted = interrupted_steps(sent.streamed, sent.attempt, row, data_keys)
+            sent.attempt, sent.streamed = item.attempt, {}
+        if item.step and item.pieces:
+            sent.streamed[item.step] = 0 if row is None else row.restarts
+        return interrupted
 
     def note_end(self, job_id: int, attempt: int, count: int) -> None:
         """Record how many chunks an attempt sent. This is ignored unless the attempt has ended."""

@@ -372,7 +372,7 @@ async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
         request_body.restarts,
         request_body.is_last,
     )
-    board.take(worker_id, [item])
+    board.take(worker_id, [item], services.data_keys)
     return PiecesAnswer(board.next_of(job_id, attempt))
 
 

@@ -418,7 +418,7 @@ class Connection:
         if session is None or session.sink is not self:
             return
         try:
-            self.services.live.pieces.take(self.worker_id, frame.items)
+            self.services.live.pieces.take(self.worker_id, frame.items, self.services.data_keys)
         except ValueError as error:
             raise BadFrame(str(error)) from None
         self._outbox.put(encode(from_node.Ack(frame.seq)))

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from ...clients import payloads, secret_reference
 from ...clients.durations import Duration, signed_seconds, to_seconds
 from ...errors import BeginAgain, NonRetryable
-from ...wire.durable import CLEAN_UP_NAME, STEPS_MAX, MoveAnswer, StepView
+from ...wire.durable import CLEAN_UP_NAME, CUT_OFF, STEPS_MAX, MoveAnswer, StepView
 from ...wire.parsing.flags_encoded_as_whitespace import given
 from . import asyncio_timeouts, cancel_handler_detection, saved_errors, stream_chunks
 from . import step_names as names
@@ -31,7 +31,6 @@ from .asyncio_timeouts import Timer
 from .calls_from_sync_functions import STOP_SECONDS, waiting_call
 from .idle_detection import steps_of
 from .recorded_cancels_and_timeouts import (
-    CUT_OFF,
     ERROR_OUTSIDE_STEPS,
     JOB_CANCELLED,
     TIMED_OUT,
@@ -114,6 +113,7 @@ class Function:
         self._threads: set[StepThreads] = set()  # of those calls
         self._unanswered: set[bytes] = set()  # Names of cancelled calls whose last move was sent.
         self._abandoned: dict[bytes, None] = {}  # Cancelled waits, which may have received events.
+        self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._is_finishing = False  # The function has returned or raised.
         self._has_clean_up = False
         self._announcing: asyncio.Task[None] | None = None  # Tells the cluster about the clean-up.
@@ -1091,7 +1091,7 @@ class Function:
         assert task is not None
         began = past.seen + past.own
         tries = StepRetries(self._context, key, options)
-        if found is not None or key in past.first_names:
+        if found is not None or key in past.first_names or key in self._cancelled_steps:
             await self._resume_step(step, tries, found)
         while True:
             is_short = past.room_pause_seconds or past.seen + past.own >= STEPS_MAX
@@ -1127,6 +1127,7 @@ class Function:
                     self._unanswered.discard(key)
                 await self.send_move(StepMove("completed", key, Raw(text), began, tries.seconds))
             except asyncio.CancelledError:
+                self._cancelled_steps.add(key)
                 if text is not None and key in self._unanswered:
                     step.result = _completed(text, began)
                 elif (text is not None and not self._is_lost) or threads.left:
@@ -1136,7 +1137,9 @@ class Function:
             return read_as(decode, text, key)
 
     async def _resume_step(self, step: _Call, tries: StepRetries, found: StepView | None) -> None:
-        """Resumes a step that earlier attempts may have tried, perhaps under another name."""
+        """Resumes a step that may have been tried before, perhaps under another name."""
+        if step.key in self._cancelled_steps:
+            stream_chunks.void(self._context, step.key)
         for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
             stream_chunks.void(self._context, earlier)
         if found is not None:  # All tries so far have failed.

@@ -19,10 +19,9 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from ...wire.durable import NAME_BYTES_MAX, StepView
+from ...wire.durable import CUT_OFF, StepView, decision_name
 from .step_store_interface import StepMove
 
-CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
 TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
@@ -68,10 +67,7 @@ class Decision(msgspec.Struct, omit_defaults=True):
         return self.seconds * 1.1 + 1.0 if self.seconds else 0.0
 
     def as_move(self) -> StepMove:
-        parts = self.of if isinstance(self.of, list) else [self.of]
-        name = msgspec.json.encode([*parts, self.kind])
-        if len(name) > NAME_BYTES_MAX:
-            name = msgspec.json.encode(["...", self.kind])
+        name = decision_name(msgspec.json.encode(self.of), self.kind)
         value = msgspec.json.encode(replace(self, after=0, number=0))
         return StepMove("completed", name, Raw(value), self.after)
 
