@@ -333,6 +333,10 @@ class RaftState:
     def allows_regions(self) -> bool:
         return self.feature_level >= ISOLATION
 
+    def guests(self) -> tuple[str, ...]:
+        split = splits.splits(self.state).current
+        return () if split is None else split.members
+
     def has_state_on_disk(self) -> bool:
         return self.state.tables.functions.large.total > LARGE_STATE_BYTES
 

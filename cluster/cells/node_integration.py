@@ -114,8 +114,9 @@ class CellRuntime:
             return None
         return ProblemError(
             "not_ready",
-            f"The cell {self.name} is new or was restored, and has not yet compared its directory "
-            "with the other cells. Nothing was applied. Try again, or see `quorate cells list`.",
+            f"The cell {self.name} is new, was restored or has failed over, and has not yet "
+            "compared its directory with the other cells. Nothing was applied. Try again, or see "
+            "`quorate cells list`.",
         )
 
     def problem_with(self, queue: str) -> ProblemError | None:
@@ -305,9 +306,9 @@ class CellRuntime:
         ]
         if not self.is_ready:
             found.append(
-                f"The cell {self.name} is new or was restored, and starts no jobs until it has "
-                "compared its directory with the other cells. If they are gone for good, run "
-                "`quorate cells confirm` against a node of this cell."
+                f"The cell {self.name} is new, was restored or has failed over, and starts no jobs "
+                "until it has compared its directory with the other cells. If they are gone for "
+                "good, run `quorate cells confirm` against a node of this cell."
             )
         if self._subscriber is not None and self._subscriber.is_stuck:
             found.append(

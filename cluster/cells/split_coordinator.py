@@ -1,7 +1,8 @@
 """Carries out a split: on the leader of the cell that is split, and on the new cell's nodes.
 
 1. The leader adds the new nodes as learners, and waits until they have the state and the history.
-2. `home` registers the new cell, which gives it a range of ids.
+2. `home` registers the new cell, which gives it a range of ids. The leader waits until its standby
+   regions have that registration.
 3. The leader commits `SplitOff`. From this entry on, the tenants belong to the new cell.
 4. Each new node stops at that entry, removes everything else, and restarts as a voter of a new
    cluster (`write_new_cell`). Until then, the old cell keeps its log and takes no snapshot.
@@ -29,6 +30,7 @@ from cluster.api.errors import ProblemError, problem_of
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.peer_cell_client import Peers
 from cluster.consensus import MembershipError
+from cluster.consensus.read_only_views import regions_of
 from cluster.consensus.snapshots.new_cluster_from_member import write_successor
 from cluster.consensus_settings import api_url
 from cluster.history import History
@@ -158,6 +160,7 @@ class Splitter:
         self._raft = services.raft
         self._peers = peers
         self._task: asyncio.Task[None] | None = None
+        self._registered: tuple[tables.Cell, int] | None = None  # with a log index that includes it
         self.waits_for = ""
 
     def update(self, *, may_lead: bool) -> None:
@@ -215,7 +218,9 @@ class Splitter:
         await propose(self._services, EndSplit(row.number))
 
     async def _copy(self, row: Split) -> None:
-        raft = self._raft
+        raft, regions = self._raft, regions_of(self._raft.consensus)
+        if regions is not None and not regions.placement.has_recorded_guests:
+            raise WaitError("The leader is recording that the new nodes are not a standby.")
         for member_id in row.members:
             if raft.consensus.members().find(member_id) is None:
                 await raft.add_member(member_id, CHANGE_MS, is_learner=True)
@@ -224,9 +229,25 @@ class Splitter:
         if cell is None or (cell.parent, cell.urls) != (tables.own_cell(raft.state), urls):
             await self._reserve(row, urls)
             raise WaitError(f"The home cell is registering the cell {row.cell}.")
+        self._require_standby_knows(cell)
         if found := await crossings(self._services, row.tenants):
             raise WaitError(found, CROSSING_SECONDS)
         await self._cut(SplitOff(row.number, tuple(members)))
+
+    def _require_standby_knows(self, cell: tables.Cell) -> None:
+        """Raise WaitError until every standby has the new cell's registration. A failover may lose
+        the handover. A standby that did not know the new cell would then not wait for it, and both
+        cells would run the tenants' jobs."""
+        if (regions := regions_of(self._raft.consensus)) is None:
+            return
+        if self._registered is None or self._registered[0] != cell:
+            self._registered = cell, self._raft.commit_index
+        voters = self._raft.consensus.members().voters
+        if behind := [m for m in regions.unaware_of(self._registered[1]) if m not in voters]:
+            raise WaitError(
+                f"The standby must learn of the cell {cell.name} before the tenants move. Waiting "
+                f"for {', '.join(behind)}. If a member is down, start it or remove it."
+            )
 
     async def _ready_members(self, row: Split) -> dict[str, str]:
         """Return the API URL of each new node by the id of its data folder. Raises WaitError unless

@@ -73,6 +73,9 @@ class KnowsRegions(Protocol):
     def allows_regions(self) -> bool:
         """Return whether configurations may have a `Layout`."""
 
+    def guests(self) -> tuple[str, ...]:
+        """Return the nodes that join as learners only in order to start another cluster."""
+
 
 class Role(enum.Enum):
     """The part a node plays in the current term."""

@@ -94,7 +94,8 @@ class FailoverRequest(Request):
 class FailoverAnswer(Answer):
     """A finished failover. The old primary's writes after `replicated_until` may be lost.
     `silent_seconds` is the time since the standby last heard the old leader. `absent_voters` are
-    the new voters that are not connected."""
+    the new voters that are not connected. With `awaits_cells`, the cluster is a cell, and starts no
+    job until it has compared its directory with the other cells."""
 
     primary: str
     failover: FailoverView
@@ -102,6 +103,7 @@ class FailoverAnswer(Answer):
     silent_seconds: float = 0.0
     lease_lifted: bool = False
     absent_voters: list[str] = []
+    awaits_cells: bool = False
 
 
 class LeaseRequest(Request):

@@ -104,6 +104,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     return FailoverAnswer(
         request.to, failover_view(done.founding), time_field(replicated_ms),
         round(done.silent_s, 3), had_lease, list(done.absent),
+        awaits_cells=services.cells is not None or services.settings.restore_awaits_cells,
     )  # fmt: skip
 
 

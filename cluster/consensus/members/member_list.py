@@ -202,19 +202,22 @@ def with_layout(old: MemberList, layout: Layout) -> MemberList:
 
 
 def founded(old: MemberList, founding: Founding) -> MemberList:
-    """Return the first configuration of a new generation, in which only the founders are members.
+    """Return the first configuration of a new generation, which has only the founders and guests.
     This is not a single step. It ends a switchover, and lifts the lease, as no standby is left."""
     voters = tuple(
         Member(m.id, "voter", m.folder) for m in old.members if m.id in founding.founders
     )
     before = _layout_of(old, voters) or NO_LAYOUT
-    left_out = [each for each in old.ids if founding.rank and each not in founding.founders]
+    guests = [m for m in old.members if m.id in before.guests and m.standing == "learner"]
+    kept = {member.id: member for member in (*guests, *voters)}
+    left_out = [each for each in old.ids if founding.rank and each not in kept]
     layout = Layout(
         before.regions,
         foundings=(*before.foundings, founding)[-FOUNDINGS_KEPT:],
         possible_rivals=(*before.possible_rivals, *left_out)[-MEMBERS_MAX:],
+        guests=before.guests,
     )
-    return MemberList(old.epoch + 1, voters, old.removed, old.life, layout)
+    return _next(msgspec.structs.replace(old, layout=layout), kept.values())
 
 
 def _layout_of(old: MemberList, rest: tuple[Member, ...]) -> Layout | None:

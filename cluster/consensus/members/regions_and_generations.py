@@ -94,6 +94,9 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     `foundings` are oldest first. `successor` is the only region that may fail over without force;
     it is "" while the cluster has one region. `possible_rivals` are the nodes that a forced
     failover left out. All members keep dialling them, because rivals would otherwise never meet.
+
+    `guests` are learners that copy the log in order to start another cluster. A guest belongs to no
+    region, so it counts for no lease, switchover or failover. It stays a learner after a failover.
     """
 
     regions: tuple[tuple[str, str], ...] = ()
@@ -102,6 +105,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     foundings: tuple[Founding, ...] = ()
     successor: str = ""
     possible_rivals: tuple[str, ...] = ()
+    guests: tuple[str, ...] = ()
 
     @property
     def generation(self) -> int:

@@ -6,7 +6,8 @@ hear of the founding as soon as the network allows. A node that is left behind p
 marks its data folder as fenced and stops. Its log is kept for `quorate cluster lost`.
 
 Any other node of an earlier generation, such as a founder that was down or an empty node that
-joins, moves to the new generation.
+joins, moves to the new generation. So does a guest (see `Layout`), which may hold the only copy of
+the data with which it is to start another cluster.
 
 With force, two regions can found the same generation. A region that was not the successor therefore
 keeps dialling the nodes that it left out. When the rivals meet, both compute the same `precedence`
@@ -86,6 +87,14 @@ class Fencing(RaftComponent):
             return
         later = later_than(current, message.foundings)
         if not later:
+            return
+        if node_id in (current.layout or NO_LAYOUT).guests and node_id not in current.voters:
+            # A guest with committed entries that were given up cannot follow the new generation.
+            # It keeps running, because those entries may tell it to start its own cluster.
+            commit = engine.commit_index
+            can_follow = later[0].inherits(commit, self._journal.term_at(commit) or 0)
+            if can_follow and engine.term < later[-1].term:
+                engine.adopt_term(later[-1].term)
             return
         # A node that joined later and is replaying the old log does not find its folder there.
         was_member = current.has_bound(node_id, self._network.folder(node_id))

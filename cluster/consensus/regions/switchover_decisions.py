@@ -47,22 +47,37 @@ def with_successor(layout: Layout, voters: tuple[str, ...]) -> Layout:
 
 class Placement(RaftComponent):
     """Makes the automatic changes that concern regions. `meta_of(peer)` returns what a peer said
-    about itself when it connected."""
+    about itself when it connected. `named_guests()` returns the nodes that the state machine wants
+    as guests (see `Layout`)."""
 
     def __init__(self, shared: Shared, membership: Membership, replicator: Replicator) -> None:
         super().__init__(shared)
         self._membership = membership
         self._replicator = replicator
         self.meta_of: Callable[[str], Mapping[str, str]] = lambda peer: {}
+        self.named_guests: Callable[[], tuple[str, ...]] = tuple
         self._transferred_at = -TRANSFER_AGAIN_S
         self._steady_since: dict[tuple[str, int, int], float] = {}  # by peer, connection and term
 
     def region_of(self, node_id: str) -> str:
-        """Return the region that a member has announced, or else the recorded one."""
+        """Return the region that a member has announced, or else the recorded one. A guest has no
+        region."""
+        layout = self._roster.current.layout or NO_LAYOUT
+        if node_id in layout.guests:
+            return ""
         meta = self._config.meta if node_id == self._config.node_id else self.meta_of(node_id)
         if meta:
             return meta.get(REGION, "")
-        return (self._roster.current.layout or NO_LAYOUT).region_of(node_id)
+        return layout.region_of(node_id)
+
+    def _guests(self) -> tuple[str, ...]:
+        voters = self._roster.current.voters
+        return tuple(each for each in self.named_guests() if each not in voters)
+
+    @property
+    def has_recorded_guests(self) -> bool:
+        layout = self._roster.current.layout or NO_LAYOUT
+        return not layout.regions or layout.guests == self._guests()
 
     def step(self) -> None:
         """Make the next change, if one is due and may start."""
@@ -79,16 +94,17 @@ class Placement(RaftComponent):
         towards its region's majority, for the lease and for a failover."""
         current = self._roster.current
         layout = current.layout or NO_LAYOUT
-        regions = []
+        regions, guests = [], self._guests()
         for member in current.members:
             region = self.region_of(member.id)
             if region != layout.region_of(member.id) and not (
                 member.folder and self.is_healthy(member.id)
             ):
                 region = layout.region_of(member.id)
-            if region:
+            if region and member.id not in guests:
                 regions.append((member.id, region))
-        after = with_successor(replace(layout, regions=tuple(regions)), current.voters)
+        after = replace(layout, regions=tuple(regions), guests=guests if regions else ())
+        after = with_successor(after, current.voters)
         return None if after == layout else with_layout(current, after)
 
     def _moving(self) -> MemberList | None:

@@ -136,6 +136,13 @@ async def run_failover(client: Client, args: Namespace) -> Shown:
         f"--join, and run `quorate cluster add {node_id}`."
         for node_id in found["absent_voters"]
     ]
+    if found.get("awaits_cells"):
+        lines.append(
+            "This cluster is a cell, and serves no tenant until it has compared its directory: "
+            "home waits for all other cells, and any other cell waits for home. Fail over the "
+            "other cells of the lost region too, and check `quorate cells list`. If a cell stays "
+            "down, run `quorate cells confirm` against a node of each cell that waits."
+        )
     if found["lease_lifted"]:
         lines.append("The lease is off. Set it again when the cluster has a new standby.")
     return done("\n".join(lines), found)

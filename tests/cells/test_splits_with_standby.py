@@ -1,0 +1,104 @@
+"""A split of a cell that has a standby region, with switchovers and failovers in the middle."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+from cell_rig import Cells, until
+
+from cluster.cells import split_coordinator
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
+from cluster.consensus.regions import lease
+from cluster.machine import cells as tables
+from cluster.machine.splits import is_founding, splits
+from cluster.node import Node
+from quorate.testing import free_port
+
+pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
+
+SPLIT = "/v1/cells/home/split"
+
+
+@pytest.fixture
+async def cells(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cells]:
+    """The node `home` in the region eu with the tenant red, and the node `standby` in us."""
+    monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
+    async with AsyncExitStack() as stack:
+        cells = Cells(tmp_path, stack, has_tls=False)
+        home = await cells.cluster("home", region="eu")
+        await cells.key(tenant="red")
+        standby = await join(cells, "standby", "us")
+        await home.raft.add_member(standby.raft.node_id, 30_000, is_learner=True)
+        await until(lambda: layout_of(standby).successor == "us")
+        yield cells
+
+
+def layout_of(node: Node) -> Layout:
+    return node.raft.consensus.members().layout or NO_LAYOUT
+
+
+async def join(cells: Cells, name: str, region: str) -> Node:
+    peers = (cells.nodes["home"].raft.node_id,)
+    settings = cells.settings(name, join=True, peers=peers, region=region)
+    node = cells.nodes[name] = await cells.start(settings)
+    return node
+
+
+async def split(cells: Cells, *members: str) -> None:
+    await cells.must("home", "PUT", SPLIT, {"into": "c2", "tenants": ["red"], "members": members})
+
+
+async def test_the_new_nodes_do_not_count_as_members_of_their_region(cells: Cells) -> None:
+    standby, new = cells.nodes["standby"], await join(cells, "c2", "us")
+    before, consensus = layout_of(standby).regions, new.raft.consensus
+    await split(cells, new.raft.node_id, f"127.0.0.1:{free_port()}")
+    await until(lambda: consensus.members().has_bound(new.raft.node_id, consensus.folder_id))
+
+    async def starts_switchover() -> bool:
+        answer = await cells.call("home", "POST", "/v1/cluster/switchover", {"to": "us"})
+        return answer.status == 200
+
+    await until(starts_switchover)
+    await until(lambda: layout_of(standby).successor == "eu")
+    assert standby.raft.consensus.members().voters == (standby.raft.node_id,)
+    assert layout_of(standby).regions == before, "the lease and a failover count these members"
+
+
+async def test_the_handover_waits_until_the_standby_knows_the_new_cell(cells: Cells) -> None:
+    home, standby = cells.nodes["home"], cells.nodes["standby"]
+    await standby.stop()
+    await split(cells, (await join(cells, "c2", "eu")).raft.node_id)
+
+    async def waits_for_standby() -> bool:
+        view = await cells.must("home", "GET", SPLIT)
+        assert view["stage"] == "copying"
+        return standby.raft.node_id in (view["waits_for"] or "")
+
+    await until(waits_for_standby)
+    await cells.start(standby.settings)
+    await until(lambda: splits(home.raft.state).current is None)
+    assert tables.cell_of(home.raft.state, "red") == "c2"
+
+
+async def test_a_new_node_founds_its_cell_after_a_failover_of_the_old_cell(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    standby, new = cells.nodes["standby"], await join(cells, "c2", "eu")
+    job = await cells.must("home", "POST", "/v1/jobs", {"name": "send", "queue": "red.mail"})
+    with monkeypatch.context() as patched:
+        patched.setattr(split_coordinator, "write_new_cell", AsyncMock(side_effect=OSError))
+        await split(cells, new.raft.node_id)
+        await until(lambda: new.failure and is_founding(standby.raft.state))
+    await cells.nodes["home"].stop()
+    answer = await cells.must("standby", "POST", "/v1/cluster/failover", {"to": "us"})
+
+    new = await cells.start(new.settings)
+    await until(lambda: new.failure or splits(standby.raft.state).current is None)
+    assert not new.failure
+    assert (await cells.must("c2", "GET", f"/v1/jobs/{job['job_id']}"))["status"] == "pending"
+    assert standby.raft.consensus.members().ids == (standby.raft.node_id,)
+    assert answer["awaits_cells"]
