@@ -294,6 +294,7 @@ class Folder(NamedTuple):
     last_index: int
     path: Path
     foundings: tuple[Founding, ...]
+    incarnation: str
 
     @property
     def lineage(self) -> list[tuple[int, tuple[str, ...]]]:
@@ -312,7 +313,7 @@ def _read(path: Path) -> Folder:
     if members is None and found.snapshots:
         members = read_members(FILES, found.snapshots[-1], found.cluster)
     layout = (members and members.layout) or NO_LAYOUT
-    return Folder(term, index, path, layout.foundings)
+    return Folder(term, index, path, layout.foundings, members.life if members else "")
 
 
 def _founding_after(best: Folder, folders: Sequence[Path], known: Sequence[Founding]) -> Founding:
@@ -329,17 +330,25 @@ def _founding_after(best: Folder, folders: Sequence[Path], known: Sequence[Found
         raise BackupError(
             "these data folders do not belong to a primary that a failover has replaced: give "
             "the data folders of the old primary's nodes, and the address of the new primary in "
-            "--nodes"
+            "--nodes. If you use cells, name the folders' cell with --cell"
         )
     return min(foreign, key=lambda founding: founding.generation)
 
 
 def find_losses(
-    folders: Sequence[Path], known: Sequence[Founding], keys: TenantKeys
+    folders: Sequence[Path], known: Sequence[Founding], keys: TenantKeys, incarnation: str = ""
 ) -> tuple[Losses, dict[str, Any]]:
-    """Replay the most advanced folder. Return its losses, and a summary of the log."""
+    """Replay the most advanced folder. Return its losses, and a summary of the log. The `known`
+    foundings are those of the cluster with this `incarnation`, and say nothing about another."""
     logs = [_read(each) for each in folders]
     best = max(logs, key=lambda log: log[:3])
+    if others := [log for log in logs if log.incarnation not in ("", best.incarnation)]:
+        raise BackupError(
+            f"{best.path} and {others[0].path} belong to different clusters: run the command "
+            "separately for the folders of each cluster"
+        )
+    if incarnation not in ("", best.incarnation):
+        known = ()
     folder, founding = best.path, _founding_after(best, folders, known)
     # The log of a rival has nothing in common with the cluster's after its own cut.
     shared = min(each.cut for each in rivals_in(best.foundings, (founding,)) or (founding,))
@@ -396,6 +405,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=Path,
         help="a new file to which the lost workflows' submission requests are written",
     )
+    parser.add_argument("--incarnation", default="", help="the id of the cluster of --foundings")
     parser.add_argument("--with-finished", action="store_true")
     parser.add_argument("--encryption-key-file", type=Path)
     args = parser.parse_args(argv)
@@ -404,7 +414,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             args.encryption_key_file.read_bytes()  # `TenantKeys` would ignore an unreadable file.
         keys = TenantKeys(os.environ.get("QUORATE_ENCRYPTION_KEY"), args.encryption_key_file)
         known = msgspec.json.decode(args.foundings, type=list[Founding])
-        losses, summary = find_losses(args.folders, known, keys)
+        losses, summary = find_losses(args.folders, known, keys, args.incarnation)
         losses.settle(with_finished=args.with_finished, now_ms=int(time.time() * 1000))
         _export(args.export, losses.requests)
         _export(args.export_workflows, losses.workflow_requests)

@@ -48,7 +48,7 @@ def _last_split(services: Services) -> Split | None:
 def _view(services: Services) -> SplitView:
     row, runtime = _last_split(services), services.cells
     if row is None:
-        raise ProblemError("not_found", NO_SPLIT)
+        raise ProblemError("unknown_name", NO_SPLIT)
     own = tables.own_cell(services.raft.state)
     waits_for = runtime.splitter.waits_for if isinstance(runtime, CellRuntime) else ""
     return SplitView(own, row.cell, row.stage, row.tenants, row.members, waits_for or None)
@@ -125,7 +125,7 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
     "/v1/cells/{name}/split",
     "Show the split of this cell that is in progress, or else its last split",
     need=READ,
-    problems=("unknown_cell", "not_found"),
+    problems=("unknown_cell", "unknown_name"),
 )
 async def get_split(call: Call[None, Query]) -> SplitView:
     _require_own(call.services, call.path("name"))
@@ -137,14 +137,14 @@ async def get_split(call: Call[None, Query]) -> SplitView:
     "/v1/cells/{name}/split",
     "Cancel a split whose tenants have not moved yet",
     need=ADMIN,
-    problems=("unknown_cell", "not_found", "conflict"),
+    problems=("unknown_cell", "unknown_name", "conflict"),
 )
 async def cancel_split(call: Call[None, Query]) -> None:
     """The new nodes are removed from the cell. Their data folders hold a copy of its data."""
     services = call.services
     _require_own(services, call.path("name"))
     if (row := splits(services.raft.state).current) is None:
-        raise ProblemError("not_found", "No split of this cell is in progress.")
+        raise ProblemError("unknown_name", "No split of this cell is in progress.")
     await propose(services, CancelSplit(row.cell))
 
 

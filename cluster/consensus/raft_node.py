@@ -295,8 +295,7 @@ class Consensus:
         core.regions.fencing.mark_folder = folder.fence
         core.regions.placement.meta_of = self._mesh.meta
         if isinstance(self._machine, KnowsRegions):
-            core.regions.is_allowed = self._machine.allows_regions
-            core.regions.placement.named_guests = self._machine.guests
+            core.regions.consult(self._machine)
         self._mesh.reason_to_refuse, self._mesh.note, self._mesh.arrived = (
             core.reason_to_refuse,
             core.note,

@@ -95,7 +95,7 @@ async def _probe(
     errors = {url: error for url, error in found.items() if isinstance(error, QuorateError)}
     refusals |= {url: error for url, error in errors.items() if error.status}
     if views:
-        return views
+        return _without_new_cells(views)
     if final := next((each for each in errors.values() if not isinstance(each, Unavailable)), None):
         raise final
     if refusals:
@@ -103,6 +103,25 @@ async def _probe(
         message = f"no node reports its status{_reasons(refusals)}"
         raise Unavailable(message, code=first.code, status=first.status)
     raise Unavailable(f"none of {', '.join(found)} answers: give a node of the standby in --nodes")
+
+
+def _without_new_cells(views: dict[str, View]) -> dict[str, View]:
+    """Leaves out the nodes that a split has turned into another cluster. Until the split ends, the
+    old cell still lists them, as learners without a region."""
+    of_node = {view["node_id"]: _incarnation(view) for view in views.values()}
+    split_off = {
+        of_node[member["id"]]
+        for view in views.values()
+        if (own := _incarnation(view))
+        for member in view["members"]
+        if member["standing"] == "learner" and not member.get("region")
+        if of_node.get(member["id"], own) != own
+    }
+    return {url: view for url, view in views.items() if _incarnation(view) not in split_off}
+
+
+def _incarnation(view: View) -> str | None:
+    return (view.get("regions") or {}).get("incarnation")
 
 
 def _reasons(refusals: dict[str, QuorateError]) -> str:

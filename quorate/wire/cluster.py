@@ -67,7 +67,8 @@ class FailoverView(Answer):
 class RegionsView(Answer):
     """The cluster's regions. `primary` is the region of all voters, or null if they are in several.
     `standby` lists the regions without voters. `moving_to` is set during a switchover.
-    `successor` is the only region that may fail over without force."""
+    `successor` is the only region that may fail over without force. `incarnation` identifies the
+    cluster to which the `failovers` belong, and a failover does not change it."""
 
     primary: str | None = None
     standby: list[str] = []
@@ -75,6 +76,7 @@ class RegionsView(Answer):
     lease_seconds: float | None = None
     failovers: list[FailoverView] = []
     successor: str | None = None
+    incarnation: str | None = None
 
 
 class SwitchoverRequest(Request):

@@ -25,7 +25,7 @@ from cluster.consensus.network.message_format import (
     Survey,
     SurveyReply,
 )
-from cluster.consensus.public_types import MembershipError, ProposalCallback
+from cluster.consensus.public_types import KnowsRegions, MembershipError, ProposalCallback
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.election import Election
 from cluster.consensus.replication.replicator import Replicator
@@ -86,6 +86,11 @@ class Regions(RaftComponent):
             FoundingVote: self.founder.on_vote,
             Founded: self.fencing.on_founded,
         }
+
+    def consult(self, machine: KnowsRegions) -> None:
+        """Let the state machine decide whether a `Layout` is allowed, and who its guests are."""
+        self.is_allowed = machine.allows_regions
+        self.placement.named_guests = machine.guests
 
     @property
     def layout(self) -> Layout:

@@ -182,10 +182,10 @@ def run_lost(args: Namespace) -> int:
     if args.encryption_key_file:
         arguments += ["--encryption-key-file", args.encryption_key_file]
     if not any((Path(folder) / "fenced").is_file() for folder in args.data):
-        arguments += ["--foundings", json.dumps(with_client(args, _foundings))]
+        arguments += with_client(args, _failover_arguments)
     elif args.resubmit:  # The folders may have been fenced by a rival that has lost since.
         with suppress(AccessDenied):  # A key may be allowed to submit, and not to read the status.
-            arguments += ["--foundings", json.dumps(with_client(args, _foundings))]
+            arguments += with_client(args, _failover_arguments)
     with OwnFolder("quorate-lost-") as scratch:
         export = Path(args.export or scratch / "jobs.ndjson")
         flows = Path(args.export_workflows or scratch / "workflows.ndjson")
@@ -220,14 +220,17 @@ def run_lost(args: Namespace) -> int:
     return 1 if refused else 0
 
 
-async def _foundings(client: Client) -> list[list[Any]]:
+async def _failover_arguments(client: Client) -> list[str]:
+    """Returns the cluster's past failovers, as arguments for the replay."""
     from ...clients.region_failover import node_views
 
     newest = max((await node_views(client)).values(), key=lambda view: view.get("generation", 0))
-    return [
+    regions = newest.get("regions") or {}
+    foundings = [
         [each["term"], each["voters"], each["committed_index"], each["last_index"], each["tail"]]
-        for each in (newest.get("regions") or {}).get("failovers", ())
+        for each in regions.get("failovers", ())
     ]
+    return ["--foundings", json.dumps(foundings), "--incarnation", regions.get("incarnation") or ""]
 
 
 async def _resubmit(client: Client, export: Path, jobs: list[View]) -> list[str]:

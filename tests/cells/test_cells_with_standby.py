@@ -1,14 +1,15 @@
-"""A split of a cell that has a standby region, with switchovers and failovers in the middle."""
+"""A cell that has a standby region: splits, switchovers and failovers."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
-from cell_rig import Cells, until
+from cell_rig import ADMIN, Cells, until
 
 from cluster.cells import split_coordinator
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
@@ -16,6 +17,9 @@ from cluster.consensus.regions import lease
 from cluster.machine import cells as tables
 from cluster.machine.splits import is_founding, splits
 from cluster.node import Node
+from quorate import Client
+from quorate.cli import main
+from quorate.errors import NotFound, error_from_problem
 from quorate.testing import free_port
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
@@ -102,3 +106,39 @@ async def test_a_new_node_founds_its_cell_after_a_failover_of_the_old_cell(
     assert (await cells.must("c2", "GET", f"/v1/jobs/{job['job_id']}"))["status"] == "pending"
     assert standby.raft.consensus.members().ids == (standby.raft.node_id,)
     assert answer["awaits_cells"]
+
+
+async def test_lost_jobs_are_not_computed_from_the_failover_of_another_cell(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    home, other = cells.nodes["home"], await cells.add("c2")
+    await other.stop()
+    await home.stop()
+    await cells.must("standby", "POST", "/v1/cluster/failover", {"to": "us"})
+    monkeypatch.setenv("QUORATE_KEY", ADMIN)
+    for nodes, complaint in (([other], "--cell"), ([home, other], "different clusters")):
+        folders = [f"--data={node.settings.data}" for node in nodes]
+        words = ["cluster", "lost", *folders, "--nodes", cells.url("standby")]
+        assert await asyncio.to_thread(main, words) == 1
+        assert complaint in capfd.readouterr().err
+
+
+async def test_a_cell_without_a_split_is_not_taken_for_an_older_release(cells: Cells) -> None:
+    for method in ("GET", "DELETE"):
+        answer = await cells.call("home", method, SPLIT)
+        error = error_from_problem(answer.status, answer.json)
+        assert isinstance(error, NotFound) and "older release" not in str(error)
+
+
+@pytest.mark.parametrize("region", ["eu", "us", ""])
+async def test_a_failover_does_not_mistake_the_new_cell_for_the_old_one(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch, region: str
+) -> None:
+    standby, new = cells.nodes["standby"], await join(cells, "c2", region)
+    waiting = AsyncMock(side_effect=split_coordinator.WaitError("held in the stage founding"))
+    monkeypatch.setattr(split_coordinator.Splitter, "_await_founding", waiting)
+    await split(cells, new.raft.node_id)
+    await until(lambda: new.raft.is_leader and is_founding(standby.raft.state))
+    await cells.nodes["home"].stop()
+    async with Client(cells.url("standby"), key=ADMIN) as client:
+        assert (await client.fail_over("us"))["failover"]["voters"] == [standby.raft.node_id]
