@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol
 
+from ..wire.schedule_logical_time import with_placeholders_quoted
+
 
 class RunningJob(Protocol):
     """The part of `Context` that clients use."""
@@ -63,3 +65,11 @@ def inherited_time() -> dict[str, str] | None:
     get_context = CURRENT.get(None)
     logical = None if get_context is None else get_context().logical_time
     return None if logical is None else logical.request()
+
+
+def as_data(text: bytes) -> bytes:
+    """Escapes the placeholders in JSON that a job of a scheduled run submits. That JSON may contain
+    users' text, and the job can read the run's time from its context instead."""
+    if b"{{" not in text or inherited_time() is None:
+        return text
+    return with_placeholders_quoted(text)

@@ -18,7 +18,7 @@ from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, CO
 from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
 from . import payloads, secret_reference
 from .app_release import resolve_release
-from .current_job import CURRENT, comes_first, inherited_time
+from .current_job import CURRENT, as_data, comes_first, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
 from .submission_telemetry_hooks import WATCHERS, trace_here
@@ -175,9 +175,11 @@ class HomogeneousBatch(Sequence[JobRequest]):
             return HomogeneousBatch(self._common, self._payload_texts[place])
         return replace(self._common, payload=msgspec.Raw(self._payload_texts[place]))
 
-    def texts(self) -> HomogeneousTexts:
+    def texts(self) -> Sequence[bytes]:
         """Returns the batch in encoded form, ready to send."""
         (common,) = _as_sent((self._common,))
+        if common.logical_time is not None:
+            return [as_data(text) for text in HomogeneousTexts(common, self._payload_texts)]
         return HomogeneousTexts(common, self._payload_texts)
 
 
@@ -232,7 +234,8 @@ def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
         return requests.texts()
     requests = [*requests]
     _refuse_more_than_payloads(requests)
-    return [*map(_encoder.encode, _as_sent(requests))]
+    texts = [*map(_encoder.encode, _as_sent(requests))]
+    return texts if CURRENT.get(None) is None else [*map(as_data, texts)]
 
 
 def _refuse_more_than_payloads(requests: Sequence[JobRequest]) -> None:
@@ -419,8 +422,7 @@ def _cached(request: JobRequest, seconds: float) -> JobRequest:
         # The marker of a `Secret` differs in each process. No JSON text can imitate a NUL byte.
         text = text.replace(secret_reference.MARKER_BYTES, b"\0")
         release = (request.requires or {}).get(RELEASE)
-        time = inherited_time() if b"{{" in text else None  # Placeholders stand for it.
-        scope = _encoder.encode((request.queue or "default", float(seconds), release, time))
+        scope = _encoder.encode((request.queue or "default", float(seconds), release))
         request.unique_key = f"cache:{sha256(scope + text).hexdigest()[:32]}"
     request.unique_ttl_seconds, request.on_conflict = seconds, "cache"
     return request

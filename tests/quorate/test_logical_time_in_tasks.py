@@ -1,12 +1,13 @@
-"""A run's logical time reaches a stubbed context and a container."""
+"""A run's logical time reaches a stubbed context and a container, and changes no data."""
 
 from datetime import UTC, date, datetime, timedelta, timezone
 from zoneinfo import ZoneInfo
 
 import pytest
 
+from quorate import BeginAgain, Context, Scheduler
 from quorate.contrib.engines.base import _environment
-from quorate.testing import ContextStub
+from quorate.testing import ContextStub, simulated
 
 BERLIN = ZoneInfo("Europe/Berlin")
 AFTER_CLOCK_CHANGE = datetime(2026, 3, 30, tzinfo=BERLIN)
@@ -44,3 +45,31 @@ async def test_a_container_gets_the_time_as_variables() -> None:
     }
     assert expected.items() <= variables.items()
     assert not expected.keys() & await _environment(ContextStub(), "mark", None, None)
+
+
+async def test_text_that_a_run_passes_on_is_not_taken_for_a_placeholder() -> None:
+    app, text = Scheduler(), "{{ quorate.run_date }}"
+    received = {}
+
+    @app.task()
+    async def child(data: list[str], ctx: Context) -> None:
+        received[data[0]] = data[1], ctx.run_date
+
+    @app.cron("0 0 * * *", payload=["schedule", text], max_executions=1)
+    @app.task()
+    async def nightly(data: list[str], ctx: Context) -> None:
+        received[data[0]] = data[1], ctx.run_date
+        if data[0] == "schedule":
+            await child.submit(["submit", text])
+            await child.submit_many([["many", text]])
+            await app.client.workflows.submit(
+                "flow", [{"id": "a", "name": "child", "payload": ["workflow", text]}]
+            )
+            await ctx.call("call", child, ["call", text])
+            raise BeginAgain(["again", text])
+
+    async with simulated(app) as world:
+        await world.run("25h")
+    filled, day = received.pop("schedule")
+    assert filled == day.isoformat()
+    assert received == dict.fromkeys(("submit", "many", "workflow", "call", "again"), (text, day))

@@ -28,6 +28,7 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.step_result_spilling import with_values
 from quorate.wire import durable as wire
 from quorate.wire.parsing import stored_secret_references as references
+from quorate.wire.schedule_logical_time import with_placeholders_quoted
 
 CACHED_JOBS_MAX = 256
 CACHED_NAMES_MAX = 100
@@ -48,9 +49,12 @@ _scans: OrderedDict[int, _Scan] = OrderedDict()
 async def with_data_quoted(
     services: Services, spec: JobSpec, payload: bytes, move: wire.Move
 ) -> wire.Move:
-    """Quotes the text references in a `call` or `again` move that came from the function's data.
-    `spec` and `payload` are those of the function's job."""
+    """Quotes the text references in a `call` or `again` move that came from the function's data,
+    and all placeholders of a run's time. `spec` and `payload` are those of the function's job."""
     text = bytes(move.value) if isinstance(move.value, Raw) else b""
+    if b"{{" in text:
+        text = with_placeholders_quoted(text)
+        move = msgspec.structs.replace(move, value=Raw(text))
     if not references.has_text_reference(text):
         return move
     names = _in_payload(services, spec, plain(services, payload))

@@ -41,7 +41,7 @@ from ..batching import is_about_trace
 from ..child_jobs import BAD, awaited, claim, is_repeated
 from ..connection import sync_async_bridge
 from ..connection.own_retry_conflicts import ignore_own_conflict
-from ..current_job import CURRENT, comes_first, inherited_time, waiting_for_others
+from ..current_job import CURRENT, as_data, comes_first, inherited_time, waiting_for_others
 from ..deadlock_detection import detecting_deadlock
 from ..durations import Duration, to_seconds
 from ..job_request_builder import FIRST, JobRequest
@@ -122,12 +122,16 @@ class Workflows(Resource[WorkflowView]):
 
     async def _post(self, body: WorkflowRequest) -> Response:
         try:
-            return await self._transport.request("POST", "/v1/workflows", payloads.encode(body))
+            return await self._transport.request(
+                "POST", "/v1/workflows", as_data(payloads.encode(body))
+            )
         except ValidationError as error:
             if not is_about_trace(error):
                 raise
         body.traceparent = None  # Older nodes reject this field.
-        return await self._transport.request("POST", "/v1/workflows", payloads.encode(body))
+        return await self._transport.request(
+            "POST", "/v1/workflows", as_data(payloads.encode(body))
+        )
 
     async def _repeat(self, view: WorkflowView, body: WorkflowRequest) -> WorkflowView:
         """Retries a failed child workflow, or submits it anew if the cluster has forgotten it."""
