@@ -131,7 +131,7 @@ NOT_FILLED: dict[str, str] = {
     **dict.fromkeys(("cell_identity", "cells", "placements", "splits"), OF_ADMINS),
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_workflows": "It has no limit of its own: a row belongs to a schedule.",
-    "schedule_runs": "A row belongs to a schedule, and a full index shortens the longest rows.",
+    "schedule_runs": "A full index refuses nothing; see test_api_pipeline_isolation for shares.",
     "schedule_omissions": "It has no limit of its own: a row belongs to a schedule.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",

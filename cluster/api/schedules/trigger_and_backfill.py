@@ -173,9 +173,9 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
             **asdict(command), starts=[starts[at] for at in nominals], max_parallel=max_parallel,
             newest_first=request.order == "newest_first", skip_succeeded=request.skip_succeeded,
         )  # fmt: skip
-    at_once = min(
-        len(nominals), max_parallel or (CATCHUP_RUNS_MAX if overlap == "allow_all" else 1)
-    )
+    # With a rate, `allow_all` starts each run however many earlier ones are unfinished.
+    overlapping = len(nominals) if request.per_minute else CATCHUP_RUNS_MAX
+    at_once = min(len(nominals), max_parallel or (overlapping if overlap == "allow_all" else 1))
     async with room_for_jobs(services, at_once * _jobs_per_run(view)):
         result = await propose(services, command)
     assert isinstance(result, BackfillStarted)

@@ -279,7 +279,10 @@ async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
 )
 async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
-    return await _change(call.services, view.id, RetryWorkflow(view.id, call.body.failed_only))
+    failed_only = call.body.failed_only
+    steps = sum(not failed_only or step.status != "completed" for step in view.steps)
+    async with room_for_jobs(call.services, steps):
+        return await _change(call.services, view.id, RetryWorkflow(view.id, failed_only))
 
 
 @routes.add(

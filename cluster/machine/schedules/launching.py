@@ -70,7 +70,7 @@ def launch(
         run = RunRecord(nominal_ms, start_ms, run_id, lifecycle.RUNNING, kind, state.now_ms)
         run.backfill_id, run.is_workflow = backfill.id if backfill else 0, flow is not None
         run.timezone = logical.timezone
-        tables.run_index.add(row.id, run)
+        tables.run_index.add(state, row.id, run)
     if flow is not None:
         at_once(advance(state, flow, effects))  # last, because the workflow may end at once
     return run_id

@@ -13,12 +13,16 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 
 if TYPE_CHECKING:
+    from cluster.machine.state import State
     from cluster.machine.time.timestamp_shift import Shift
 
-# When the cluster has RECORDS_MAX records, a schedule with more than an equal share stops growing.
+# When the cluster has RECORDS_MAX records, a schedule with more than an equal share stops growing,
+# unless its tenant has at most RECORDS_SHARE records.
 RECORDS_MAX = 1_000_000
+RECORDS_SHARE = 20_000
 SHARE_MIN = 20
 
 _nominal_ms = attrgetter("nominal_ms")
@@ -59,16 +63,17 @@ class RunIndex(Rows[str, ScheduleRuns]):
     def __init__(self) -> None:
         super().__init__()
         self.by_id = self._rows
-        self._total = 0
+        self._usage = Usage()
 
     def put(self, row: ScheduleRuns) -> None:
         self.drop(row.schedule_id)
         self._rows[row.schedule_id] = row
-        self._total += len(row.records)
+        self._usage.add(prefix_owner(row.schedule_id), len(row.records))
 
     def drop(self, schedule_id: str) -> None:
         row = self._rows.pop(schedule_id, None)
-        self._total -= len(row.records) if row is not None else 0
+        if row is not None:
+            self._usage.add(prefix_owner(schedule_id), -len(row.records))
 
     def keep_of(self, schedule_id: str) -> int:
         row = self._rows.get(schedule_id)
@@ -94,7 +99,7 @@ class RunIndex(Rows[str, ScheduleRuns]):
         first = bisect_left(row.records, from_ms, key=_nominal_ms)
         return row.records[first : bisect_left(row.records, until_ms, key=_nominal_ms)]
 
-    def add(self, schedule_id: str, record: RunRecord) -> None:
+    def add(self, state: State, schedule_id: str, record: RunRecord) -> None:
         """Record a new run, in place of an earlier run of the same occurrence."""
         row = self._rows[schedule_id]
         records = row.records
@@ -104,14 +109,13 @@ class RunIndex(Rows[str, ScheduleRuns]):
             records[at] = record
             return
         records.insert(at, record)
-        self._total += 1
-        keep = row.keep
-        if self._total > RECORDS_MAX:
+        keep, owner = row.keep, prefix_owner(schedule_id)
+        if not self._usage.has_room(state, owner, 1, limit=RECORDS_MAX, share=RECORDS_SHARE):
             keep = min(keep, max(RECORDS_MAX // len(self._rows), SHARE_MIN))
         # Removing two records at a time returns a schedule to its share gradually.
         excess = min(max(len(records) - keep, 0), 2)
         del records[:excess]
-        self._total -= excess
+        self._usage.add(owner, 1 - excess)
 
     def set_back(self, shift: Shift) -> None:
         for row in self._rows.values():
@@ -126,4 +130,4 @@ class RunIndex(Rows[str, ScheduleRuns]):
             assert times == sorted({*times}), f"schedule {row.schedule_id}: unordered run index"
             assert len(times) <= row.keep, f"schedule {row.schedule_id}: too many run records"
             total += len(times)
-        assert total == self._total, "wrong count of run records"
+        assert total == self._usage.total, "wrong count of run records"

@@ -7,6 +7,8 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
+from cluster.machine.schedules import runs_by_occurrence
+
 X, RED_X = "/v1/schedules/x", "/v1/schedules/red.x"
 STEP = {"id": "a", "name": "t", "payload": "private text"}
 MARCH = {"from": "2026-03-01", "to": "2026-03-31"}
@@ -101,6 +103,7 @@ async def test_backfills_triggers_and_reruns_count_under_the_quota_of_jobs(tenan
     assert await status(f"{X}/backfill", **MARCH, max_parallel=2) == 201
     assert await status(f"{X}/trigger") == 429
     assert await status(f"{run}/rerun") == 429
+    assert await status(f"{run}/retry") == 429
     assert (await tenants.get("red", "/v1/tenants/red"))["pending"] == 4
     assert await status(f"{run}/rerun", steps=["a"]) == 200
 
@@ -118,3 +121,25 @@ async def test_placeholders_in_outputs_and_events_stay_text(tenants):
     await tenants("red", "PUT", f"/v1/jobs/{first.job_id}/complete", result)
     (job,) = await worker.take()
     assert json.loads(job.payload) == ["2026-03-01", [PLACEHOLDER], PLACEHOLDER, PLACEHOLDER]
+
+
+async def test_a_backfill_with_only_a_rate_needs_room_for_all_its_runs(tenants):
+    await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 20})
+    await tenants("red", "PUT", X, nightly(STEP))
+    body = {**MARCH, "overlap": "allow_all"}
+    assert (await tenants("red", "POST", f"{X}/backfill", {**body, "per_minute": 60})).status == 429
+    assert (await tenants("red", "POST", f"{X}/backfill", body)).status == 201
+
+
+async def test_a_tenant_keeps_its_share_of_a_run_index_that_another_has_filled(
+    tenants, monkeypatch
+):
+    for name, value in {"RECORDS_MAX": 40, "RECORDS_SHARE": 31, "SHARE_MIN": 1}.items():
+        monkeypatch.setattr(runs_by_occurrence, name, value)
+    for tenant, path in (("blue", X), ("blue", f"{X}2"), ("red", X)):
+        await tenants(tenant, "PUT", path, nightly(STEP))
+        await tenants(tenant, "POST", f"{path}/backfill", {**MARCH, "max_parallel": 31})
+    index = tenants.api.node.raft.state.tables.run_index
+    index.check()
+    kept = {name: len(row.records) for name, row in index.by_id.items()}
+    assert kept == {"blue.x": 31, "blue.x2": 20, "red.x": 31}
