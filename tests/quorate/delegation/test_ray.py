@@ -102,6 +102,22 @@ async def test_a_log_socket_that_closes_early_loses_no_result(
         await RayServer(log_errors=3).run()
 
 
+class RayServerWithoutLog(RayServer):
+    """The program has ended, and its log file is gone before the worker's first request."""
+
+    async def details(self, request: web.Request) -> web.Response:
+        self.log, self.status = "", "SUCCEEDED"
+        return await super().details(request)
+
+
+async def test_an_empty_log_is_not_a_success(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_AUTH_TOKEN", RAY_TOKEN)
+    monkeypatch.setattr(base, "PAUSE_SECONDS", 0)
+    monkeypatch.setattr(base, "UNAVAILABLE_SECONDS", -1)
+    with pytest.raises(base.WorkFailed, match=r"its log cannot be read.*deleted or truncated"):
+        await RayServerWithoutLog(log_errors=0).run()
+
+
 @pytest.mark.e2e
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(shutil.which("ray") is None, reason="ray is large: pip install 'ray[default]'")
@@ -125,6 +141,7 @@ async def test_a_program_at_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         code = "import attached, os; attached.attach().result(os.environ['A'])"
         text = "pa$$word $HOME ${lower} $"
         assert await attempt(ContextStub("5"), code, A=text) == text
+        assert (await attempt(ContextStub("6"), "pass"))["exit_code"] == 0  # It prints nothing.
         with pytest.raises(base.WorkFailed, match="exit code 3: why"):
             await attempt(ContextStub("2"), "print('why'); exit(3)")
         stub = ContextStub("3")

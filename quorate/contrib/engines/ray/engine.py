@@ -67,7 +67,9 @@ class RayEngine:
                     raise LogUnreadable(str(error)) from error
                 logger.debug("Cannot follow the log of %s: %s", name, error)
             if is_over:
-                if count < number:
+                # Ray answers with an empty log if the file is missing. An intact log is never
+                # empty, because Ray writes a line of its own before it starts the program.
+                if count == 0 or count < number:
                     raise LogUnreadable("Ray has deleted or truncated the job's log file.")
                 return
             job = await seen(self._api, name)
