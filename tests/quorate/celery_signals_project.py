@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import signal
 import sys
 import time
 import zlib
@@ -148,6 +149,31 @@ def hold(name: str) -> None:
     record(f"released {name}")
 
 
+@app.task(name="limits", bind=True)
+def limits(self: Any, sends_child: bool = False) -> None:
+    record("limits", id=self.request.id, limits=self.request.timelimit)
+    if sends_child:
+        limits.apply_async(task_id="child")
+
+
+@app.task(name="hold_late", acks_late=True)
+def hold_late(name: str) -> None:
+    hold(name)
+
+
+def inspect_worker() -> None:
+    hold.apply_async(["never"], task_id="early", priority=3)
+    hold_late.apply_async(kwargs={"name": "never"}, task_id="late")
+    wait_for("holding never", 2)
+    waiting = note.apply_async([1], countdown=3600)
+    app.control.revoke([waiting.id, "unsent"])
+    inspect = app.control.inspect(["inspected@host"], timeout=30)
+    replies = {name: getattr(inspect, name)() for name in ("active", "active_queues", "revoked")}
+    replies["query_task"] = inspect.query_task("late", "unknown")
+    own = {name: reply["inspected@host"] for name, reply in replies.items()}
+    record("inspected", waiting=waiting.id, **own)
+
+
 if IS_QUORATE and os.environ.get("FORKS"):
 
     @import_module("django.core.checks").register
@@ -167,7 +193,7 @@ if IS_QUORATE and os.environ.get("FORKS"):
             "leads_session": os.getsid(0) == os.getpid(),
             "has_database": import_module("django.db").connection.connection is not None,
             "is_initialised": STATE.get("worker_init") and STATE.get("is_checked"),
-            "soft_limit": app.conf.task_soft_time_limit,
+            "soft_limit": signal.getitimer(signal.ITIMER_REAL)[0],
             "nested": native.submit_sync(1).result(90),
         }
 

@@ -432,3 +432,52 @@ def test_autodiscovery_falls_back_to_the_parent_package(
     lib.app.autodiscover_tasks(["discovered.OrdersConfig"], force=True)
     del sys.modules["discovered"]
     assert sys.modules.pop("discovered.tasks", None) is not None
+
+
+def test_a_chain_shares_only_some_signatures_with_its_caller(lib: SimpleNamespace) -> None:
+    chain, chord, group = lib.top.chain, lib.top.chord, lib.top.group
+    calls: list[str] = []
+
+    @lib.app.task(shared=False)
+    def note(text: str) -> None:
+        calls.append(text)
+
+    cases: list[tuple[Callable[..., Any], str]] = [
+        (lambda a, b, c: a | b, "ab"),
+        (lambda a, b, c: a | b | c, "--c"),
+        (lambda a, b, c: a | (b | c), "a--"),
+        (lambda a, b, c: chain(a), "a"),
+        (chain, "--c"),
+        (lambda a, b, c: chain([a, b, c]), "--c"),
+        (lambda a, b, c: chain(a, b | c), "---"),
+        (lambda a, b, c: chain(a, b, c, app=lib.app), "abc"),
+        (lambda a, b, c: chain(group(a, b), c), "abc"),
+        (lambda a, b, c: chord([a], b) | c, "--c"),
+        (lambda a, b, c: group(a, a) | b | c, "---c"),
+    ]
+    for number, (build, expected) in enumerate(cases):
+        signatures = {name: note.si("-") for name in "abc"}
+        canvas = build(*signatures.values())
+        for name, each in signatures.items():
+            each.args = (name,)
+        calls.clear()
+        canvas.apply()
+        assert "".join(calls) == expected, number
+
+
+def test_freezing_a_chain_gives_ids_to_the_signatures_that_it_shares(lib: SimpleNamespace) -> None:
+    first, second, third = map(lib.app.signature, "abc")
+    result = (first | second | third).freeze()
+    assert (first.id, second.id, third.id) == (None, None, result.id)
+    result = (first | second).freeze()
+    assert (first.id, second.id) == (result.parent.id, result.id)
+
+
+def test_an_eager_request_has_the_time_limits_of_its_task(lib: SimpleNamespace) -> None:
+    lib.app.conf.task_time_limit = 50
+
+    @lib.app.task(bind=True, soft_time_limit=40, shared=False)
+    def limits(self: Any) -> Any:
+        return self.request.timelimit, self.request.time_limit
+
+    assert limits.delay().get() == ([50, 40], 50)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 from uuid import UUID
 
 import pytest
@@ -135,6 +136,61 @@ def test_every_worker_sends_the_same_signals(way: str, site: Site) -> None:
     ]
 
 
+def start_worker(site: Site, way: str, *flags: str) -> None:
+    if way == "celery":
+        pytest.importorskip("celery")
+        site.env["CELERY_IS_REAL"] = "1"
+    site.start("-m", *WORKERS[way], *flags)
+    site.wait_for("worker_ready")
+
+
+@pytest.mark.parametrize("way", ["celery", "celery-line"])
+def test_a_request_has_only_the_time_limits_of_its_sender(way: str, site: Site) -> None:
+    start_worker(site, way, "--time-limit", "88", "--soft-time-limit", "77")
+    site.run(
+        """
+app.conf.task_time_limit = 70
+limits.apply_async([True], task_id="setting")
+limits.apply_async(task_id="call", time_limit=60, soft_time_limit=50)
+wait_for("limits", 3)
+"""
+    )
+    seen = {each["id"]: each["limits"] for each in site.events("limits")}
+    assert seen == {"setting": [70, None], "call": [60, 50], "child": [None, None]}
+
+
+@pytest.mark.parametrize("way", ["celery", "celery-line"])
+def test_inspection_replies_have_the_fields_of_celery(way: str, site: Site) -> None:
+    kombu, queue = pytest.importorskip("kombu"), site.folder.name
+    start_worker(site, way, "-n", "inspected@host")
+    site.run("inspect_worker()")
+    (replies,) = site.events("inspected")
+    early, late = sorted(replies["active"], key=lambda each: each["id"])
+    assert early == {
+        "id": "early",
+        "name": "hold",
+        "type": "hold",
+        "args": ["never"],
+        "kwargs": {},
+        "hostname": "inspected@host",
+        "time_start": ANY,
+        "acknowledged": True,
+        "delivery_info": {
+            "exchange": "",
+            "routing_key": queue,
+            "priority": 3,
+            "redelivered": False,
+        },
+        "worker_pid": ANY,
+    }
+    assert (late["acknowledged"], late["kwargs"]) == (False, {"name": "never"})
+    assert replies["query_task"] == {"late": ["active", {**late, "time_start": ANY}]}
+    declared = kombu.Queue(queue, kombu.Exchange(queue), queue)
+    assert replies["active_queues"] == [declared.as_dict(recurse=True)]
+    assert {replies["waiting"], "unsent"} <= {*replies["revoked"]}
+    assert "early" not in replies["revoked"]
+
+
 def test_processes_are_forked_and_survive_the_loss_of_their_parent(site: Site) -> None:
     pytest.importorskip("django")
     site.env |= {"FORKS": "1", "DJANGO_SETTINGS_MODULE": PROJECT}
@@ -157,6 +213,6 @@ record("described", **later)
     assert forked["parent"] != worker.pid
     for each in (forked, started):
         assert each["leads_session"] and each["is_initialised"] and not each["has_database"]
-        assert (each["soft_limit"], each["nested"]) == (77, 2)
+        assert 0 < each["soft_limit"] <= 77 and each["nested"] == 2
     worker.terminate()
     assert worker.wait(SECONDS) == 0

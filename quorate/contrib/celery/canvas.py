@@ -160,6 +160,11 @@ class Signature(dict[str, Any]):
         if not isinstance(other, Signature):
             return NotImplemented
         before, after = [*_links(self)], [*_links(other)]
+        # As in Celery, the steps of an existing chain are copied, and other operands are shared.
+        if isinstance(self, chain) or (isinstance(self, chord) and other.kind in (None, "chord")):
+            before = [*map(_copy_step, before)]
+        if isinstance(other, chain):
+            after = [*map(_copy_step, after)]
         # As in Celery, `task | group([]) | body` is a chord. A longer chain skips an empty group.
         if isinstance(other, group) and not other.tasks:
             if not isinstance(self, chain):
@@ -170,7 +175,7 @@ class Signature(dict[str, Any]):
         elif before and after and before[-1].get(EMPTY_HEADER):
             is_body = not isinstance(after[0], group) or len(after[0]) == 1
             before[-1:] = [chord([], after.pop(0), app=self._app)] if is_body else []
-        return chain(*before, *after, app=self._app)
+        return chain.from_steps([*before, *after], self._app)
 
     def __ior__(self, other: Any) -> Any:
         return self | other
@@ -233,6 +238,14 @@ def _short(node: Any) -> str:
 def _links(node: Signature) -> tuple[Any, ...]:
     """Returns the steps that `node` adds to a chain. A chain with options stays one step."""
     return tuple(node.tasks) if isinstance(node, chain) and not node.options else (node,)
+
+
+def _copy_step(node: Signature) -> Signature:
+    """Copies a step of a chain. As in Celery, the copy of a group shares the group's members."""
+    copy = node.clone()
+    if isinstance(node, group):
+        copy.kwargs["tasks"] = [*node.tasks]
+    return copy
 
 
 def listed(links: Any) -> list[Any]:
@@ -311,8 +324,11 @@ class _Several(Signature):
         self.kwargs["tasks"] = _members((tasks,), self._app)
 
     def _assign_member_ids(self, wanted_last: str | None = None) -> None:
-        """Members are copied first, because one signature may occur several times."""
-        self.tasks = [each.clone() for each in self.tasks]
+        """As in Celery, a chain writes the ids into its signatures, and a group into copies. A
+        chain that has one signature several times uses copies too, so that the ids differ."""
+        parts = [*map(id, _frozen_in_place(self))]
+        if not isinstance(self, chain) or len({*parts}) < len(parts):
+            self.tasks = [each.clone() for each in self.tasks]
         for each in reversed(self.tasks):
             each._assign_ids(wanted_last)
             if not is_empty(each):
@@ -332,6 +348,16 @@ class _Several(Signature):
         return True
 
 
+def _frozen_in_place(node: Signature) -> Iterator[Signature]:
+    """Yields the signatures into which `node.freeze()` writes an id without copying them."""
+    yield node
+    if isinstance(node, chain):
+        for step in node.tasks:
+            yield from _frozen_in_place(step)
+    elif isinstance(node, chord) and node.body is not None:
+        yield from _frozen_in_place(node.body)
+
+
 def is_empty(node: Signature) -> bool:
     return isinstance(node, (chain, group)) and all(map(is_empty, node.tasks))
 
@@ -342,7 +368,20 @@ class chain(_Several):
     kind = "chain"
 
     def __init__(self, *tasks: Any, app: Celery | None = None, **options: Any) -> None:
-        super().__init__("celery.chain", (), {"tasks": _members(tasks, app)}, options, app=app)
+        steps = _members(tasks, app)
+        is_single = len(tasks) == 1 and isinstance(tasks[0], Mapping)
+        if steps and app is None and not options and not is_single:
+            # Celery joins these steps with `|`, which shares only the last one with the caller.
+            copied = len(steps) if isinstance(steps[-1], chain) else -1
+            steps[:copied] = map(_copy_step, steps[:copied])
+        super().__init__("celery.chain", (), {"tasks": steps}, options, app=app)
+
+    @classmethod
+    def from_steps(cls, steps: Iterable[Signature], app: Celery | None = None) -> Self:
+        """Builds a chain without copying any step."""
+        made = cls(app=app)
+        made.tasks = steps
+        return made
 
     def _assign_ids(self, wanted: str | None) -> None:
         """A chain has the id of its last task."""

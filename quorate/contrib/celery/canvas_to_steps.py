@@ -92,7 +92,7 @@ def _members(node: Signature) -> list[Signature]:
         return members_of(plan[0])
     if len(plan) == 1 and not isinstance(plan[0], group):
         return plan
-    return [chain(plan)] if plan else []
+    return [chain.from_steps(plan)] if plan else []
 
 
 def members_of(step: Signature) -> list[Signature]:
@@ -114,7 +114,7 @@ def called(plan: Plan, args: Any, kwargs: Any, options: dict[str, Any]) -> Plan:
 
     def member_of(each: Signature) -> Signature:
         steps = called(steps_of(each), args, kwargs, options)
-        return chain(steps) if isinstance(each, chain) else steps[0]
+        return chain.from_steps(steps) if isinstance(each, chain) else steps[0]
 
     step, members = group(**first.options), map(member_of, first.tasks)
     step[FIXED] = True

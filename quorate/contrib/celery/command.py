@@ -181,14 +181,15 @@ def _place_of(app: Celery) -> tuple[str, Celery]:
 
 def _worker(args: Any, spec: str, app: Celery) -> int:
     from ...cli import main as run_command
+    from .conf import SOFT_TIME_LIMIT_FLAG, TIME_LIMIT_FLAG
     from .worker_setup import CeleryScheduler, queues_of
     from .worker_signals import SETTINGS_VARIABLE
 
     if args.autoscale and not args.concurrency:
         args.concurrency = max(int(each) for each in args.autoscale.split(","))
     flags = {
-        "task_time_limit": args.time_limit,
-        "task_soft_time_limit": args.soft_time_limit,
+        TIME_LIMIT_FLAG: args.time_limit,
+        SOFT_TIME_LIMIT_FLAG: args.soft_time_limit,
         "worker_pool": args.pool,
         "worker_concurrency": args.concurrency,
         "worker_max_tasks_per_child": args.max_tasks_per_child,

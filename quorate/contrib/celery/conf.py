@@ -130,6 +130,11 @@ def _loaded(source: Any) -> Any:
     return getattr(module, name) if name else module
 
 
+# The worker's --time-limit and --soft-time-limit. They are kept apart from `task_time_limit` and
+# `task_soft_time_limit`, because those settings travel with each task that the process sends.
+TIME_LIMIT_FLAG, SOFT_TIME_LIMIT_FLAG = "flag_time_limit", "flag_soft_time_limit"
+
+
 class Source(NamedTuple):
     """A module, class or dict with settings. Values are not cached, because tests override Django's
     settings temporarily."""

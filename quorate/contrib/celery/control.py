@@ -7,13 +7,21 @@ from typing import TYPE_CHECKING, Any
 
 from .canvas import MAP
 from .custom_state_storage import Store
+from .request import STATE, Message
 from .serialization import decode
-from .task_ids import task_id_of
+from .states import REVOKED
+from .task_ids import task_id_of, task_tag
 
 if TYPE_CHECKING:
+    from ...clients.response_types import JobView
     from ...wire.workers import WorkerView
     from .app import Celery
 
+REVOKED_JOBS_MAX = 50_000  # Celery's workers remember this many revocations.
+BROKER_OPTIONS = (
+    *("alias", "binding_arguments", "consumer_arguments", "queue_arguments", "no_declare"),
+    *("expires", "message_ttl", "max_length", "max_length_bytes", "max_priority"),
+)
 INSTEAD = {
     "revoke_by_stamped_headers": "tags=[...] and app.scheduler.client.jobs.cancel_many(tag=...)",
     "shutdown": "`quorate workers drain ID`",
@@ -36,8 +44,9 @@ class Inspect:
 
     def __getattr__(self, name: str) -> Any:
         raise AttributeError(
-            f"Celery's inspect().{name} is not supported. There are ping, active, active_queues "
-            "and registered; for the rest use `quorate workers list` or `quorate jobs list`"
+            f"Celery's inspect().{name} is not supported. There are ping, active, active_queues, "
+            "query_task, registered and revoked; for the rest use `quorate workers list` or "
+            "`quorate jobs list`"
         )
 
     def _workers(self) -> list[WorkerView]:
@@ -63,33 +72,99 @@ class Inspect:
         return {each.name: _celery_tasks(each) for each in self._workers()} or None
 
     def active_queues(self) -> dict[str, Any] | None:
-        workers = self._workers()
-        return {each.name: [{"name": name} for name in each.queues] for each in workers} or None
+        return {each.name: [*map(_queue_info, each.queues)] for each in self._workers()} or None
 
     def active(self) -> dict[str, Any] | None:
         return {each.name: self._running_on(each) for each in self._workers()} or None
+
+    def query_task(self, *task_ids: Any) -> dict[str, Any] | None:
+        """Finds running tasks. A task that has not started belongs to no worker."""
+        if len(task_ids) == 1 and isinstance(task_ids[0], (list, tuple)):
+            task_ids = tuple(task_ids[0])
+        return {
+            worker: {each["id"]: ["active", each] for each in tasks if each["id"] in task_ids}
+            for worker, tasks in (self.active() or {}).items()
+        } or None
+
+    def revoked(self) -> dict[str, Any] | None:
+        """Revocations apply to the whole cluster, so every worker has the same list."""
+        if not (workers := self._workers()):
+            return None
+        store = Store(self._app)
+        names = {name for each in workers for name in _celery_tasks(each)}
+        names.update(name for name in self._app.tasks if not name.startswith("celery."))
+        task_ids = store.run(_revoked_ids(store, names))
+        return {each.name: sorted(task_ids) for each in workers}
 
     def _running_on(self, worker: WorkerView) -> list[dict[str, Any]]:
         client, thread = self._app.scheduler.sync_parts()
         store, tasks = Store(self._app), []
         for job_id in thread.call(client.workers.get(worker.worker_id)).running_jobs:
             job = thread.call(client.jobs.get(job_id))
-            if job.status != "running" or job.name not in _celery_tasks(worker):
-                continue
-            message = store.run(store.message_in(job))
-            tasks.append(
-                {
-                    "id": task_id_of(message, job_id),
-                    "name": job.name,
-                    "type": job.name,
-                    "args": decode(message.all_args),
-                    "kwargs": decode(message.kwargs),
-                    "hostname": worker.name,
-                    "time_start": job.started_at.timestamp() if job.started_at else None,
-                    "delivery_info": {"exchange": "", "routing_key": job.queue},
-                }
-            )
+            if job.status == "running" and job.name in _celery_tasks(worker):
+                tasks.append(_task_info(job, store.run(_message_in(store, job)), worker))
         return tasks
+
+
+async def _message_in(store: Store, job: JobView) -> Message:
+    """Raises AccessDenied if the key may not see the payload, which has the task's id."""
+    if job.payload is None:
+        await store.client.transport.require_shown(job.job_id)
+    return await store.message_in(job)
+
+
+async def _revoked_ids(store: Store, names: set[str]) -> set[str]:
+    """A revocation cancels the task's job if it can, and otherwise leaves a record."""
+    found: set[str] = set()
+    prefix = task_tag("")
+    for filters in ({"status": "pending", "name": STATE}, {"status": "cancelled"}):
+        count = 0
+        async for job in store.client.jobs.iterate(limit=500, **filters):
+            if job.name in names:
+                found.add(task_id_of(await _message_in(store, job), job.job_id))
+            elif job.name == STATE and (await store.record_in(job)).get("state") == REVOKED:
+                found.update(tag[len(prefix) :] for tag in job.tags if tag.startswith(prefix))
+            if (count := count + 1) == REVOKED_JOBS_MAX:
+                break
+    return found
+
+
+def _task_info(job: JobView, message: Message, worker: WorkerView) -> dict[str, Any]:
+    """Describes a running task. A value that the cluster does not know is None."""
+    return {
+        "id": task_id_of(message, job.job_id),
+        "name": job.name,
+        "type": job.name,
+        "args": decode(message.all_args),
+        "kwargs": decode(message.kwargs),
+        "hostname": worker.name,
+        "time_start": job.started_at.timestamp() if job.started_at else None,
+        "acknowledged": job.max_retries == 0,  # The job does not run again if its worker is lost.
+        "delivery_info": {
+            "exchange": "",
+            "routing_key": message.queue or job.queue,
+            "priority": message.priority or 0,
+            # Only the checkpoint tells a redelivery from a retry, and clients cannot read it.
+            "redelivered": False if job.attempt == 1 else None,
+        },
+        "worker_pid": None,
+    }
+
+
+def _queue_info(name: str) -> dict[str, Any]:
+    """Describes a queue in kombu's terms. Every queue is durable, shared between workers and
+    addressed directly by its name. No broker option of `task_queues` is in effect."""
+    common = {"name": name, "durable": True, "auto_delete": False}
+    exchange = {"type": "direct", "passive": False, "no_declare": False}
+    return {
+        **common,
+        "exchange": {**common, **exchange, "arguments": None, "delivery_mode": None},
+        "routing_key": name,
+        "bindings": [],
+        "exclusive": False,
+        "no_ack": False,
+        **dict.fromkeys(BROKER_OPTIONS),
+    }
 
 
 def _celery_tasks(worker: WorkerView) -> list[str]:

@@ -31,6 +31,8 @@ def run_here(
     task_id, retries = options.get("task_id") or uuid(), options.get("retries") or 0
     running = current()
     parent = Request() if running is None else running[1]
+    hard = task.time_limit or task.app.conf.task_time_limit
+    soft = task.soft_time_limit or task.app.conf.task_soft_time_limit
     while True:
         delivery_info = {"exchange": None, "routing_key": None, "is_eager": True}
         request = Request(
@@ -38,7 +40,7 @@ def run_here(
             is_eager=True, delivery_info=delivery_info | {"priority": options.get("priority")},
             hostname="localhost", parent_id=parent.id, root_id=parent.root_id or task_id,
             correlation_id=task_id, task=task.name, headers=options.get("headers"),
-            time_limit=task.time_limit, soft_time_limit=task.soft_time_limit,
+            time_limit=hard, soft_time_limit=soft, timelimit=[hard, soft] if hard or soft else None,
             callbacks=listed(options.get("link")) or None,
             errbacks=listed(options.get("link_error")) or None,
         )  # fmt: skip

@@ -32,6 +32,7 @@ from . import custom_state_storage as records
 from . import internal_canvas_jobs, signals, states
 from . import task_ids as ids
 from .canvas_submission import WorkerSender, is_temporary
+from .conf import SOFT_TIME_LIMIT_FLAG
 from .exceptions import (
     EncodeError,
     Ignore,
@@ -130,7 +131,7 @@ def _call(task: Task, request: Request) -> Outcome:
     function: Callable[..., Any] = task.run if is_plain else task
     limit = request.soft_time_limit or task.soft_time_limit or task.app.conf.task_soft_time_limit
     try:
-        value = call_within(limit, call)
+        value = call_within(limit or task.app.conf.get(SOFT_TIME_LIMIT_FLAG), call)
         if request.wanted_retry is not None:
             raise request.wanted_retry
         if inspect.iscoroutine(value):  # Celery cannot run these
@@ -349,9 +350,8 @@ def request_of_job(
     task: Task, message: Message, context: Context, kept: RetryCheckpoint
 ) -> Request:
     args, kwargs = _arguments(task, message, kept)
-    task_id, canvas, conf = ids.task_id_of(message, context.job_id), message.canvas, task.app.conf
-    hard = message.time_limit or task.time_limit or conf.task_time_limit
-    soft = message.soft_time_limit or task.soft_time_limit or conf.task_soft_time_limit
+    task_id, canvas = ids.task_id_of(message, context.job_id), message.canvas
+    hard, soft = message.time_limit, message.soft_time_limit  # As in Celery, only the sender's.
     delivery_info = {
         "exchange": "",
         "routing_key": message.queue or context.queue,

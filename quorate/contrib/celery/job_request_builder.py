@@ -106,6 +106,10 @@ def options_of(app: Celery, sig: Signature) -> dict[str, Any]:
         for option in ("queue", "priority", "expires", "time_limit", "soft_time_limit")
         if (value := getattr(task, option, None)) is not None
     }
+    if task is not None:  # As in Celery, the settings are defaults for registered tasks only.
+        for option in ("time_limit", "soft_time_limit"):
+            if (limit := app.conf[f"task_{option}"]) is not None:
+                given.setdefault(option, limit)
     given |= {option: value for option, value in sig.options.items() if value is not None}
     given = {**route_of(app, name, sig.args, sig.kwargs, given), **given}
     given["queue"] = queue_name(given.get("queue")) or app.conf.task_default_queue
@@ -131,7 +135,6 @@ def job_options(
     message.headers = encode(given.get("headers") or {})
     message.properties = encode({name: given[name] for name in PROPERTIES & given.keys()})
     message.priority = given.get("priority", app.conf.task_default_priority)
-    # As in Celery, the settings for time limits are applied by the worker and not by the sender.
     message.time_limit = given.get("time_limit")
     message.soft_time_limit = given.get("soft_time_limit")
     own = {option: given[option] for option in OWN & given.keys()}

@@ -14,6 +14,7 @@ from ...clients.response_types import EndedJob
 from ...extend import FrameworkScheduler, WorkerDefaults, WorkerFlags
 from . import beat, signals, task_revoked_signal
 from . import task_ids as ids
+from .conf import TIME_LIMIT_FLAG
 from .exceptions import ImproperlyConfigured
 from .execution import work
 from .internal_canvas_jobs import INTERNAL
@@ -132,10 +133,11 @@ def _options_of(task: Task) -> dict[str, Any]:
     except (LookupError, TypeError, ValueError):  # a router function that needs the arguments
         route = {}
     priorities = (task.priority, route.get("priority"), app.conf.task_default_priority)
+    limit = task.time_limit or app.conf.task_time_limit or app.conf.get(TIME_LIMIT_FLAG)
     options = {
         "queue": queue_name(task.queue or route.get("queue")) or app.conf.task_default_queue,
         "priority": priority_of(app, next((each for each in priorities if each is not None), None)),
-        "timeout": task.time_limit or app.conf.task_time_limit or NO_LIMIT_SECONDS,
+        "timeout": limit or NO_LIMIT_SECONDS,
     }
     return {name: value for name, value in options.items() if value is not None}
 
