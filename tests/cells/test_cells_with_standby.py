@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from unittest.mock import AsyncMock
 
+import msgspec
 import pytest
 from cell_rig import ADMIN, Cells, until
 
@@ -21,6 +22,7 @@ from quorate import Client
 from quorate.cli import main
 from quorate.errors import NotFound, error_from_problem
 from quorate.testing import free_port
+from quorate.wire.frames import SUBPROTOCOL
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -142,3 +144,15 @@ async def test_a_failover_does_not_mistake_the_new_cell_for_the_old_one(
     await cells.nodes["home"].stop()
     async with Client(cells.url("standby"), key=ADMIN) as client:
         assert (await client.fail_over("us"))["failover"]["voters"] == [standby.raft.node_id]
+
+
+async def test_a_worker_may_retry_if_the_cell_becomes_unconfirmed_while_it_connects(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cells.add("c2")
+    url, headers = f"{cells.url('home')}/v1/workers/stream", {"Authorization": f"Bearer {ADMIN}"}
+    async with cells.session.ws_connect(url, headers=headers, protocols=[SUBPROTOCOL]) as worker:
+        monkeypatch.setattr(tables, "is_confirmed", lambda state: False)
+        offer = {"name": "w", "slots": 1, "queues": ["mail"], "tasks": ["send"]}
+        await worker.send_bytes(msgspec.msgpack.encode(["register", offer]))
+        assert msgspec.msgpack.decode(await worker.receive_bytes())[:2] == ["error", "try_again"]

@@ -280,6 +280,8 @@ class Connection:
             queues = offered(offer.queues)
             require_this_cell(self.services, queues)
         except ProblemError as problem:
+            if problem.code == "not_ready":  # After `bad_frame`, a worker gives up its jobs.
+                raise Overloaded(problem.detail) from None
             raise BadFrame(problem.detail) from None
         spec = WorkerSpec(
             offer.name or "worker",
