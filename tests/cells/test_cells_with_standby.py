@@ -156,3 +156,12 @@ async def test_a_worker_may_retry_if_the_cell_becomes_unconfirmed_while_it_conne
         offer = {"name": "w", "slots": 1, "queues": ["mail"], "tasks": ["send"]}
         await worker.send_bytes(msgspec.msgpack.encode(["register", offer]))
         assert msgspec.msgpack.decode(await worker.receive_bytes())[:2] == ["error", "try_again"]
+
+
+async def test_a_node_of_a_split_cannot_be_promoted_in_the_old_cell(cells: Cells) -> None:
+    home, new = cells.nodes["home"].raft, (await join(cells, "c2", "eu")).raft
+    await split(cells, new.node_id, f"127.0.0.1:{free_port()}")
+    await until(lambda: new.consensus.members().has_bound(new.node_id, new.consensus.folder_id))
+    answer = await cells.call("home", "POST", "/v1/cluster/members", {"id": new.node_id})
+    assert "split" in answer.json["detail"]
+    assert home.consensus.members().find(new.node_id).standing == "learner"

@@ -165,6 +165,12 @@ async def add_member(call: Call[MemberRequest, Query]) -> web.StreamResponse:
     """Before or after this request, start the new node with `--join`, and with members of this
     cluster as `--peers`. If the node is a learner already, this request promotes it."""
     services, request = call.services, call.body
+    if not request.learner and request.id in services.raft.guests():
+        raise ProblemError(
+            "membership_refused",
+            f"{request.id} is copying this cell for a split, so it cannot become a voter here. "
+            "Add another node, or cancel the split first.",
+        )
     try:
         await services.raft.add_member(request.id, CHANGE_MS, is_learner=request.learner)
     except ConsensusStartError as error:
