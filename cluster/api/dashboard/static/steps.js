@@ -78,7 +78,7 @@ function Line({ id, step, canRepeat, repeat }) {
         ${how.length > 0 && html`<span class="soft"> · ${how.join(" · ")}</span>`}
         ${status === "missed" && html`<span class="soft"> · timed out</span>`}</td>
       <td class="soft">${endedAt && html`<time datetime=${endedAt} title=${`Ended ${moment(endedAt)}`}>${pointTime(endedAt)}</time>`}</td>
-      <td>${isAsleep ? html`until <${Time} at=${step.due_at} />` : duration(step.seconds)}</td>
+      <td>${isAsleep ? html`due <${Time} at=${step.due_at} />` : duration(step.seconds)}</td>
       <td class="right">${step.kind !== "sleep" && html`<button class="quiet" aria-expanded=${result !== undefined} onClick=${show}>Result</button>`}
         ${canRepeat && html`<button class="quiet" onClick=${repeat} title="Run the job again from here">Re-run…</button>`}</td></tr>
     ${result !== undefined && html`<tr><td colspan="4" class="text"><pre tabindex="0">${pretty(result)}</pre></td></tr>`}`;
@@ -86,7 +86,7 @@ function Line({ id, step, canRepeat, repeat }) {
 
 const Waiting = ({ step }) => html`<tr><td class="text"><span class="status pending">${nameOf(step)}</span>
     <span class="soft"> · waits for </span>${step.job_id ? html`<a href=${link("jobs", { job: step.job_id })}>job ${step.job_id}</a>` : step.event || step.kind}</td>
-  <td /><td colspan="2">${step.due_at && html`until <${Time} at=${step.due_at} />`}</td></tr>`;
+  <td /><td colspan="2">${step.due_at && html`due <${Time} at=${step.due_at} />`}</td></tr>`;
 
 export function Steps({ job }) {
   const [ended, open] = useSteps(job.id, Boolean(job.finished_at));
