@@ -151,7 +151,7 @@ class Worker:
     def send_drain(self) -> None:
         pass
 
-    def heard(self) -> None:
+    def note_activity(self) -> None:
         pass
 
     def close_moved(self, leader_http: str | None) -> None:

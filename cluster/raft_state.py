@@ -115,8 +115,8 @@ class RaftState:
         self._is_refused = self._is_broken = False
         self.node_id = config.node_id
         self._applied_index = 0
-        self._whole = asyncio.Event()
-        self._whole.set()
+        self._entry_boundary = asyncio.Event()
+        self._entry_boundary.set()
         self.is_leader = False
         self.hands_over = False  # True while a requested leadership transfer is in progress.
         self.epoch = 0
@@ -213,7 +213,7 @@ class RaftState:
             next(steps)
         except StopIteration as done:  # Most entries never yield.
             return done.value
-        self._whole.clear()
+        self._entry_boundary.clear()
         try:
             while True:
                 if self.state.is_splitting and not self.state.is_split_off:
@@ -224,17 +224,18 @@ class RaftState:
             return done.value
         finally:
             steps.close()
-            self._whole.set()
+            self._entry_boundary.set()
 
     @property
-    def is_whole(self) -> bool:
+    def is_between_entries(self) -> bool:
         """True unless an entry is partly applied."""
-        return self._whole.is_set()
+        return self._entry_boundary.is_set()
 
-    async def whole(self) -> None:
+    async def between_entries(self) -> None:
         """Wait until no entry is partly applied."""
-        while not self._whole.is_set():  # The next entry may start before this task resumes.
-            await self._whole.wait()
+        # The next entry may start before this task resumes.
+        while not self._entry_boundary.is_set():
+            await self._entry_boundary.wait()
 
     async def before_fork(self) -> None:
         """Wait until no entry is partly applied, so that the snapshot child sees a consistent
@@ -243,7 +244,7 @@ class RaftState:
         A fork takes as long as one time slice of applying, and each page written afterwards is
         copied. Applying therefore resumes in the next iteration of the event loop.
         """
-        await self.whole()
+        await self.between_entries()
         self.consensus.wake()
 
     def _apply(self, entry: bytes, index: int) -> Steps[object]:
@@ -269,7 +270,7 @@ class RaftState:
         if functions.fresh_bytes or functions.freed_bytes:
             self.step_store.after_entry(functions)
         self._applied_index = index
-        for turn in self._listeners.in_turns(effects, at_once=self._whole.is_set()):
+        for turn in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
             if turn is None:
                 yield
             else:
@@ -297,8 +298,10 @@ class RaftState:
         if self.state.is_splitting:
             self._announce_split()
         if self.state.setbacks != self._split_setbacks:
-            moment = datetime.fromtimestamp(self.state.now_ms / 1000, UTC)
-            log.warning("the cluster's time was set back to %s", moment.isoformat(" ", "seconds"))
+            timestamp = datetime.fromtimestamp(self.state.now_ms / 1000, UTC)
+            log.warning(
+                "the cluster's time was set back to %s", timestamp.isoformat(" ", "seconds")
+            )
         self._setbacks = self.state.setbacks
         for prepare in self._preparing if not self.split_off_at else ():
             prepare(self.state)()

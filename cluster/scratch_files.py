@@ -99,7 +99,7 @@ class Spilled:
         return hash(bytes(self))
 
     def __reduce__(self) -> tuple[type[bytes], tuple[bytes]]:
-        """A copy must not share the file's descriptor."""
+        """Reduce to plain bytes, because a copy must not share the file's descriptor."""
         return bytes, (bytes(self),)
 
     def __repr__(self) -> str:

@@ -54,8 +54,9 @@ def _moves(row: Function | None, first: int, wanted: Callable[[Value], bool]) ->
 
 
 def _swap(moves: Sequence[_Move], written: Sequence[Spilled]) -> None:
-    """The machine may have changed a row while its values were written. A record is replaced only
-    if it is still the same object in the same place."""
+    """Replace step results in memory with their spilled copies. The machine may have changed a row
+    while its values were written. A record is replaced only if it is still the same object in the
+    same place."""
     current, records = None, list[Record]()
     for (row, place, record), value in zip(moves, written, strict=True):
         if row is not current:  # The moves of one row are next to each other.

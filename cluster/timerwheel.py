@@ -170,7 +170,7 @@ class TimerWheel:
         return due
 
     def next_due_ms(self) -> int | None:
-        """The earliest due time; None without timers.
+        """Return the earliest due time, or None without timers.
 
         Exact, unless the slot that holds the earliest timer holds more than EXACT_SCAN_TIMERS_MAX:
         then it is the start of that slot, a time after now and not after the earliest timer.

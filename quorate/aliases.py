@@ -415,7 +415,8 @@ class _AliasSpec(ModuleSpec):
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """The module has already run. The import system has replaced its spec; this restores it."""
+        """Restores the module's spec, which the import system has replaced. The module has already
+        run."""
         module.__spec__ = self.real
 
     def get_code(self, name: str) -> CodeType:

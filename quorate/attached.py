@@ -33,7 +33,8 @@ class Attached:
     """The job that runs this program: its inputs, and methods to report progress and a result."""
 
     def __init__(self, payload: Any = None) -> None:
-        """`payload` is used only when the program runs outside a job."""
+        """Reads the job from the environment. `payload` is used only when the program runs outside
+        a job."""
         self._mark = os.environ.get("QUORATE_MARK", "")
         self._lock = threading.Lock()
         self._report_count = 0

@@ -382,7 +382,7 @@ _OLDER_NODE = ("not_found", "method_not_allowed")
 def error_from_problem(
     status: int, problem: Mapping[str, Any], retry_after: float | None = None
 ) -> QuorateError:
-    """The exception for one problem document (or for one entry of a batch's `errors`)."""
+    """Return the exception for one problem document (or for one entry of a batch's `errors`)."""
     code = str(problem.get("code") or f"http_{status}")
     message = str(problem.get("detail") or problem.get("title") or code)
     if code in _OLDER_NODE:

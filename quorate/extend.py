@@ -265,7 +265,8 @@ def load(target: str) -> Any:
 
 
 def load_added(target: str) -> Any:
-    """Like `load`, but raises ExtensionError, because the mistake is in a third party's code."""
+    """Loads like `load`, but raises ExtensionError, because the mistake is in a third party's
+    code."""
     try:
         return load(target)
     except (ImportError, AttributeError) as error:

@@ -234,7 +234,7 @@ async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path:
 async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.actors.step_backpressure.TURNS_MAX", 0)
+    monkeypatch.setattr("cluster.actors.step_backpressure.PERMITS_MAX", 0)
     replicas = Replicas(tmp_path)
     state = replicas.state
     replicas.save(21_000)
@@ -250,7 +250,7 @@ async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
 async def test_turns_pass_on_and_end_before_the_limits_of_the_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cluster.actors.step_backpressure.TURNS_MAX", 1)
+    monkeypatch.setattr("cluster.actors.step_backpressure.PERMITS_MAX", 1)
     replicas = Replicas(tmp_path)
     replicas.save(21_000)
     room = StepRoom(lambda: replicas.state, Settings(step_results_max_mb=1))

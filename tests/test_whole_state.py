@@ -23,7 +23,7 @@ async def test_the_next_entry_may_begin_before_a_waiter_has_his_turn() -> None:
     raft = RaftState(config, SystemClock(), "a", cast(Any, lambda *_: None))
     first, second = raft.apply_in_steps(LONG, 2), raft.apply_in_steps(LONG, 3)
     next(first)
-    waiter = asyncio.create_task(raft.whole())
+    waiter = asyncio.create_task(raft.between_entries())
     await asyncio.sleep(0)
     at_once(first)
     next(second)

@@ -125,7 +125,7 @@ class Day:
 
     def _write(self, index: int) -> None:
         ended, self._finished, self._rows = FinishedBatch.of(self._finished), [], 0
-        crews = self.node.history.crews
+        crews = self.node.history.worker_counts
         self._store.write(ended, index, durable=False, complete_to=index, also=(crews.write,))
         crews.written()
 

@@ -27,7 +27,7 @@ class SimHistory:
         durable: dict[int, dict[int, FinishedJob]],
         totals: dict[Key, Total],
     ) -> None:
-        self.crews = WorkerCountHistory()
+        self.worker_counts = WorkerCountHistory()
         self._loop = loop
         self._durable = durable
         self._totals = totals

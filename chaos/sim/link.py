@@ -132,7 +132,7 @@ class Connection:
     def send_drain(self) -> None:
         self._to_worker(("drain",))
 
-    def heard(self) -> None:
+    def note_activity(self) -> None:
         pass
 
     def close_moved(self, leader_http: str | None) -> None:

@@ -39,11 +39,11 @@ class _Buffer(SimHistory):
 
     def __init__(self) -> None:
         super().__init__(asyncio.get_running_loop(), {}, {})
-        self.lots: list[tuple[int, Sequence[Finished]]] = []
+        self.batches: list[tuple[int, Sequence[Finished]]] = []
         self.events: list[PastEvent] = []
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
-        self.lots.append((index, finished))
+        self.batches.append((index, finished))
 
     def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
         self.events += events
@@ -87,10 +87,10 @@ class FastNode(Node):
 
     def _write(self, effects: Effects, index: int) -> None:
         self._effects, buffer = effects, self._buffer
-        if buffer.lots or buffer.events:
-            ended = FinishedBatch.of(buffer.lots)
+        if buffer.batches or buffer.events:
+            ended = FinishedBatch.of(buffer.batches)
             self.writer.write(ended, index, durable=False, events=buffer.events, complete_to=index)
-            buffer.lots, buffer.events = [], []
+            buffer.batches, buffer.events = [], []
 
     def tidy(self) -> None:
         """All that the upkeep of the history has to do by now."""

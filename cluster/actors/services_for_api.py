@@ -117,11 +117,11 @@ class LevelTooLow(Exception):
     """The command needs a higher feature level than the cluster has. Nothing was changed."""
 
     def __init__(self, command: str, needed: int, level: int) -> None:
-        self.cure = (
+        self.remedy = (
             f"needs feature level {needed}, the cluster is at {level}: install a release "
             "that supports this level on all nodes, then run `quorate cluster upgrade`"
         )
-        super().__init__(f"{command} {self.cure}")
+        super().__init__(f"{command} {self.remedy}")
 
 
 class AttemptError(Struct, array_like=True, frozen=True, gc=False):
@@ -150,7 +150,7 @@ class Sink(Protocol):
         """Notify the worker that a wait of these attempts' durable functions has ended."""
 
     def send_drain(self) -> None: ...
-    def heard(self) -> None:
+    def note_activity(self) -> None:
         """Note that the worker is alive, although this connection is silent."""
 
     def close_moved(self, leader_http: str | None) -> None:
@@ -201,7 +201,7 @@ class Services:
     under_way: QuotaReservations = field(default_factory=QuotaReservations)
     backlogs: Backlogs = field(default_factory=Backlogs)
     # Held during a full scan of the state.
-    looking_through: asyncio.Lock = field(default_factory=asyncio.Lock)
+    full_scan_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     draining: bool = False
     log_readers: int = 0  # The number of log replays in progress.
     # When each rule or hook was last logged for starting a job without its key.
@@ -218,7 +218,7 @@ class Services:
             self.settings.scaling_target_seconds,
             self.history if self.settings.scaling_patterns else None,
         )  # fmt: skip
-        self.registry.capacity.stakes.run_times = self.scaling.times
+        self.registry.capacity.preemption_costs.run_times = self.scaling.times
         self.metrics.add_source(self.scaling.take)
         self.metrics.add_source(self.registry.usage_metrics)
 

@@ -32,7 +32,7 @@ ATTEMPTS_PER_SECOND = 100  # The total rate at which waiting functions may ask f
 FREE_DISK_FACTOR = 2  # The disk must have room for this many further copies of all records.
 DISK_MATTERS_BYTES = 256 << 20  # The disk is checked only when all records together exceed this.
 DISK_CHECK_MS = 1_000
-TURNS_MAX = 8  # Functions per tenant that may continue above the second watermark.
+PERMITS_MAX = 8  # Functions per tenant that may continue above the second watermark.
 TURN_BYTES = 64 << 20  # Exceeds one result of the maximum size for each of those functions.
 TURN_MS = 60_000  # A function that saves nothing for so long loses its turn.
 WAITING_TURN_MS = 5_000  # Replaces TURN_MS for a function with an open wait.
@@ -55,7 +55,7 @@ class StepRoom:
         self._limit_bytes = settings.step_results_max_mb << 20
         self._folder = settings.data
         self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
-        self._turns: dict[str, dict[int, Permit]] = {}  # by tenant and job
+        self._permits: dict[str, dict[int, Permit]] = {}  # by tenant and job
 
     def share(self, size: int, large: int) -> float:
         """Return the fraction of the cluster's limit that `size` bytes of records use, if `large`
@@ -95,7 +95,7 @@ class StepRoom:
         return NEW_FUNCTIONS_MARK * min(FREE_DISK_FACTOR * size / max(self._free_bytes, 1), 1.0)
 
     @property
-    def is_ample(self) -> bool:
+    def is_below_watermarks(self) -> bool:
         """A quick check that no tenant can have reached a mark."""
         functions = self._state().tables.functions
         used = self.share(functions.size_bytes, functions.large.total)
@@ -104,7 +104,7 @@ class StepRoom:
     def pause_seconds(self, job_id: int, *, takes_turn: bool = True) -> float:
         """Return how long this job's function must wait before it asks again, or 0 if it may start
         a step. A caller that only reports on the job passes `takes_turn=False`."""
-        if self.is_ample:
+        if self.is_below_watermarks:
             return 0.0
         tables = self._state().tables
         row, job = tables.functions.find(job_id), tables.jobs.get(job_id)
@@ -142,25 +142,25 @@ class StepRoom:
         """Return whether the function has a turn. It keeps the turn until it ends or stops saving
         steps."""
         state = self._state()
-        turns = self._turns.setdefault(row.tenant, {})
-        for job_id, turn in [*turns.items()]:
+        permits = self._permits.setdefault(row.tenant, {})
+        for job_id, turn in [*permits.items()]:
             holder = state.tables.functions.find(job_id)
             if holder is None:
-                del turns[job_id]
+                del permits[job_id]
             elif len(holder.records) != turn.records:
-                turns[job_id] = Permit(len(holder.records), state.now_ms)
+                permits[job_id] = Permit(len(holder.records), state.now_ms)
             elif abs(state.now_ms - turn.since_ms) >= (
                 WAITING_TURN_MS if holder.waits else TURN_MS
             ):
-                del turns[job_id]
-        if takes_turn and len(turns) < TURNS_MAX:
-            turns.setdefault(row.job_id, Permit(len(row.records), state.now_ms))
-        return row.job_id in turns
+                del permits[job_id]
+        if takes_turn and len(permits) < PERMITS_MAX:
+            permits.setdefault(row.job_id, Permit(len(row.records), state.now_ms))
+        return row.job_id in permits
 
     def warnings(self) -> list[str]:
         """Return a warning while functions are held back. It names no tenant, so anybody may read
         it."""
-        fill = 0.0 if self.is_ample else self.fill()
+        fill = 0.0 if self.is_below_watermarks else self.fill()
         if fill < NEW_FUNCTIONS_MARK:
             return []
         who = "new durable functions wait"

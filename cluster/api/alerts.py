@@ -70,7 +70,7 @@ def _watching(name: str, watch: Watch) -> Iterator[Schema]:
     about = GIVEN if watch.each else {"allOf": [GIVEN, {"not": {"const": EACH}}]}
     for scope in watch.scopes:
         yield with_fields({**fields, scope: about}, "watch", scope)
-    if watch.whole:
+    if watch.is_subject_optional:
         yield with_fields(fields, "watch")
 
 
@@ -293,7 +293,7 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
     given = [
         (scope, getattr(request, scope)) for scope in SCOPES if getattr(request, scope) is not None
     ]
-    if not given and watch.whole and not WHO.get().tenant:
+    if not given and watch.is_subject_optional and not WHO.get().tenant:
         return "", ""
     if len(given) != 1:
         scopes = ", ".join(watch.scopes)

@@ -118,12 +118,12 @@ def _next_ms(call: Call[Any, Any], plan: Plan, name: str, after_ms: int) -> int:
 
 # -- what it tells -------------------------------------------------------------------------------
 
-HEARD: dict[str, Any] = {"need": OPEN, "problems": ("unknown_checkin",)}
+SIGNAL_ROUTE_OPTIONS: dict[str, Any] = {"need": OPEN, "problems": ("unknown_checkin",)}
 SUCCESS = "/v1/checkins/{name}/{secret}"
 PLACES = {"name": AddressName, "secret": Label}
 
 
-@routes.add("GET", SUCCESS, "Report a successful run", places=PLACES, **HEARD)
+@routes.add("GET", SUCCESS, "Report a successful run", places=PLACES, **SIGNAL_ROUTE_OPTIONS)
 async def hear_success(call: Call[None, HearQuery]) -> None:
     """The URL is the check-in's `path`. HEAD has the same effect."""
     await _record_ping(call, "success")
@@ -135,7 +135,7 @@ async def hear_success(call: Call[None, HearQuery]) -> None:
     "Report a successful run, with a message",
     places=PLACES,
     decodes=False,
-    **HEARD,
+    **SIGNAL_ROUTE_OPTIONS,
 )
 async def hear_text(call: Call[None, Query]) -> None:
     """The end of the body is stored as the check-in's message."""
@@ -144,7 +144,7 @@ async def hear_text(call: Call[None, Query]) -> None:
 
 @routes.add(
     "GET", f"{SUCCESS}/{{ending}}", "Report the start or end of a run",
-    places={**PLACES, "ending": Ending}, **HEARD,
+    places={**PLACES, "ending": Ending}, **SIGNAL_ROUTE_OPTIONS,
 )  # fmt: skip
 async def hear_ending(call: Call[None, HearQuery]) -> None:
     """Records the start or the end of a run. For example, `backup.sh; curl -fsS .../$?` reports the
@@ -154,7 +154,7 @@ async def hear_ending(call: Call[None, HearQuery]) -> None:
 
 @routes.add(
     "POST", f"{SUCCESS}/{{ending}}", "Report the start or end of a run, with a message",
-    places={**PLACES, "ending": Ending}, decodes=False, **HEARD,
+    places={**PLACES, "ending": Ending}, decodes=False, **SIGNAL_ROUTE_OPTIONS,
 )  # fmt: skip
 async def hear_ending_text(call: Call[None, Query]) -> None:
     """The end of the body is stored as the check-in's message."""

@@ -186,7 +186,7 @@ class Endpoint:
     gives: str = ""  # the media type of an answer that has no struct
     media: tuple[str, ...] = ("application/json", "application/msgpack")
     headers: tuple[Header, ...] = ()
-    tells: tuple[Header, ...] = ()  # extra headers of a successful response
+    response_headers: tuple[Header, ...] = ()  # extra headers of a successful response
     # The types of the path parameters that are not plain strings.
     places: Mapping[str, Any] = field(default_factory=dict, hash=False)
     local: bool = False  # answered by the node itself, never forwarded
@@ -195,7 +195,7 @@ class Endpoint:
     large: bool = False  # its body may have all of `request_max_bytes`
     fills_memory: bool = False  # The body has many jobs, so it is read only if memory allows.
     changes: bool = False  # a partial update: omitted fields keep their values
-    patience_s: float = 30.0  # the read timeout when the request is forwarded
+    forward_timeout_s: float = 30.0  # the read timeout when the request is forwarded
     for_client: bool = False  # Cancel it when the client disconnects. Reads always are.
     often: bool = False  # frequently used, so it is matched before similar paths
     past: bool = False  # reads the history, and reports if that is incomplete

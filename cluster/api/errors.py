@@ -205,7 +205,8 @@ class ProblemError(Exception):
         headers: Mapping[str, str] | None = None,
         others: Sequence[PointedError] = (),
     ) -> None:
-        """`others` lists further values that are invalid for the same reason as `pointer`."""
+        """Creates the error. `others` lists further values that are invalid for the same reason as
+        `pointer`."""
         super().__init__(detail)
         self.code = code
         # The detail may quote a header, which can contain any byte.
@@ -228,7 +229,7 @@ class ProblemError(Exception):
         return web.Response(status=status, body=body, headers=headers)
 
     def parts(self, path: str) -> tuple[int, dict[str, str], bytes]:
-        """Status, headers and body of the answer to a request for `path`."""
+        """Returns the status, headers and body of the response to a request for `path`."""
         kind = KINDS[self.code]
         problem = Problem(
             type=TYPE_PREFIX + self.code,
@@ -280,7 +281,7 @@ def problem_of(error: BaseException) -> ProblemError | None:
     if isinstance(error, OutcomeUnknown):
         return outcome_unknown()
     if isinstance(error, LevelTooLow):
-        return ProblemError("feature_level", f"this request {error.cure}")
+        return ProblemError("feature_level", f"this request {error.remedy}")
     if isinstance(error, HistoryError):
         return ProblemError("history_unavailable", str(error))
     if isinstance(error, web.HTTPException):

@@ -69,7 +69,7 @@ def worker_text(worker_id: int) -> str | None:
 
 
 def output_json(output: bytes | None) -> msgspec.Raw:
-    """A worker's output as JSON; what is not JSON text is shown as a string."""
+    """Returns a worker's output as JSON. Output that is not JSON text becomes a string."""
     return NULL if output is None else msgspec.Raw(as_json(output))
 
 
@@ -102,7 +102,7 @@ def reason_of(view: JobView) -> str | None:
 def job_answer(
     view: JobView, progress: tuple[float | None, str | None] | None = None, ends_ms: int = 0
 ) -> wire.JobView:
-    """A live job, dead letter or finished job as clients see it."""
+    """Returns a live job, dead letter or finished job as clients see it."""
     spec, state = view.spec, view.state
     tags, maker = split_tags(spec)
     text_id = str(view.id)

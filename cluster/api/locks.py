@@ -94,7 +94,7 @@ async def get_lock(call: Call[None, Query]) -> wire.LockView:
     "Acquire a lock or wait for it; for its current owner, renew it",
     need=SUBMIT_QUEUE,
     places={"name": Label},
-    patience_s=330.0,
+    forward_timeout_s=330.0,
     problems=("locked", "lock_circle", "feature_level"),
 )
 async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:

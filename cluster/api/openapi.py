@@ -145,9 +145,9 @@ def _problems(row: Endpoint) -> set[str]:
         codes.add("validation")
     if row.method != "GET":
         codes.add("cross_origin")
-    for noun in PATH_ID.findall(row.path):
-        if row.method != "PUT" or not row.path.endswith(f"{{{noun}_id}}"):  # PUT creates it
-            codes.add(f"unknown_{noun}")
+    for resource in PATH_ID.findall(row.path):
+        if row.method != "PUT" or not row.path.endswith(f"{{{resource}_id}}"):  # PUT creates it
+            codes.add(f"unknown_{resource}")
     if row.by_leader:
         codes |= {"no_quorum", "overloaded", "disk_full", "outcome_unknown"}
     elif issubclass(row.query, ReadQuery):
@@ -166,7 +166,7 @@ def _all_headers(rows: list[Endpoint]) -> list[Header]:
         PAUSE,
         PAST,
         *RESPONSE_HEADER_OF.values(),
-        *chain(*(row.tells for row in rows)),
+        *chain(*(row.response_headers for row in rows)),
     ]
 
 
@@ -206,7 +206,7 @@ def _successes(row: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
         schemas.setdefault(other.status, []).append(by_type[repr(other.answer)])
     common = [
         *EVERY,
-        *row.tells,
+        *row.response_headers,
         *(RESPONSE_HEADER_OF[h.name] for h in row.headers if h.name in RESPONSE_HEADER_OF),
     ]
     successes: dict[str, Any] = {}

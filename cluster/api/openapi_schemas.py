@@ -72,8 +72,8 @@ def _below(kind: type[Answer]) -> Iterator[type[Answer]]:
 
 
 def _class_of(key: str, title: str, structs: set[Any]) -> Any:
-    """The struct behind a component; None for an enum. msgspec uses the name of a class as its key,
-    or its whole import path if several classes have that name."""
+    """Returns the struct behind a component, or None for an enum. msgspec uses the name of a class
+    as its key, or its whole import path if several classes have that name."""
     if found := _GENERIC.fullmatch(title):
         return next(
             kind

@@ -24,7 +24,7 @@ T = TypeVar("T")
 A = TypeVar("A")
 R = TypeVar("R", bound=Struct)
 
-WHOLE_MAX = 10_000
+UNPAGED_LIMIT = 10_000
 
 CURSOR_CHARACTERS_MAX = 6 * LABEL_CHARACTERS_MAX  # A character takes up to 4 bytes, before base64.
 
@@ -56,7 +56,7 @@ async def page_by_name(
     """Returns one page and the cursor of the next. `find(after, n)` searches for n items after a
     name. Raises ProblemError for an invalid cursor."""
     after = place_in(query.cursor, b"n", bytes.decode) if query.cursor else ""
-    limit = query.limit or WHOLE_MAX
+    limit = query.limit or UNPAGED_LIMIT
     found = await Slices(services.clock).run(find(after, limit + 1))
     shown = await fitting_answers(services, map(answer, found[:limit]))
     if len(shown) == len(found):

@@ -60,7 +60,7 @@ async def forgotten_jobs(call: Call[StoredJobsRequest, Query]) -> StoredJobsAnsw
     both left out, so the response reveals nothing about other tenants' jobs."""
     services = call.services
     ids = dict.fromkeys(map(parse_job_id, call.body.job_ids))
-    await services.raft.whole()
+    await services.raft.between_entries()
     if not services.history.is_complete:
         return StoredJobsAnswer(complete=False)
     # An id that was never issued may come from before this cluster was restored to a backup.
@@ -87,7 +87,7 @@ def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
     "/v1/store/files",
     "Report which files in the external store are still in use",
     need=WORK,
-    patience_s=300.0,
+    forward_timeout_s=300.0,
     problems=("overloaded",),
 )
 async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
@@ -98,7 +98,7 @@ async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
     keys, found = services.data_keys, set[str]()
     try:
         if own:
-            async with services.looking_through:
+            async with services.full_scan_lock:
                 found = await used_files(services.raft, keys.opened if keys.is_on else None, own)
     except (StateScanError, OSError) as error:
         raise ProblemError("overloaded", str(error)) from None

@@ -175,7 +175,7 @@ async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
     "Cancel the pending jobs of a queue",
     need=OPERATE_QUEUE,
     once=True,
-    patience_s=BULK_TIMEOUT_S,
+    forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQueue:
     services, wanted = call.services, JobFilter("pending", name_of(call))

@@ -115,7 +115,7 @@ def _portions(tenants: Sequence[str], tasks: Sequence[str]) -> Iterator[tuple[st
 
 
 def _by_tenant(services: Services, queues: Sequence[str]) -> dict[str, tuple[str, ...]]:
-    """The worker's queues by tenant, as a worker without a tenant may serve several. Raises
+    """Returns the worker's queues by tenant, as a worker without a tenant may serve several. Raises
     ProblemError for a queue that the key may not use."""
     for place, queue in enumerate(queues):
         check_label(queue, f"/queues/{place}")
@@ -192,8 +192,8 @@ def _require_readable(text: bytes) -> None:
 
 
 def _pinned(job: CallbackRequest, request: wire.DeclareRequest) -> CallbackRequest | None:
-    """A follow-up job of a queue-limited key with its queues written out, so that no other
-    declaration can move it. None if the key may not use one of these queues."""
+    """Returns a follow-up job of a queue-limited key with its queues written out, so that no other
+    declaration can move it. The result is None if the key may not use one of these queues."""
     who, declared = WHO.get(), request.tasks.get(job.name or "", NO_OPTIONS)
     queue = job.queue if job.queue is not UNSET else declared.queue or DEFAULT_QUEUE
     inner = {name: _pinned(each, request) for name in FOLLOW_UPS if (each := getattr(job, name))}
@@ -239,7 +239,8 @@ def _meaning(variant: Variant) -> tuple[bytes, bool, bool]:
 
 
 def _merged(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
-    """The variants of a task after a declaration, with the new one last. None: nothing changes."""
+    """Returns the variants of a task after a declaration, with the new one last, or None if nothing
+    changes."""
     if not old and new.options == NO_OPTIONS:
         return None
     meaning, queues = _meaning(new), set(new.queues)
@@ -262,8 +263,9 @@ def _merged(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
 
 
 def _fitting(variants: Variants, tenant: str, offer: Sequence[str]) -> bytes:
-    """The definition to store. If it is too large, the queues that were declared longest ago are
-    dropped, as far as the key may use them: some programs name a queue after each machine."""
+    """Returns the definition to store. If it is too large, the queues that were declared longest
+    ago are dropped, as far as the key may use them: some programs name a queue after each
+    machine."""
     text, who, prefix = _encode(variants), WHO.get(), prefix_of(tenant)
     kept, current = list(variants), {DEFAULT_QUEUE, *offer}
     for place, variant in enumerate(variants):
@@ -296,5 +298,5 @@ def declared_views(services: Services, tenant: str, task: str) -> list[wire.Decl
 
 
 def queue_view(services: Services, tenant: str, task: str) -> str:
-    """The queue that a job of this task gets if it names none."""
+    """Returns the queue that a job of this task gets if it names none."""
     return default_queue(services, tenant, task, variants_of(services, tenant, task))

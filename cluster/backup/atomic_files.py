@@ -19,7 +19,7 @@ def part_name(name: str, writer: str = "") -> str:
     return f"{name}.{writer or secrets.token_hex(4)}{PART}"
 
 
-def whole_name(name: str) -> str:
+def final_name(name: str) -> str:
     """Return the final name of a file, removing any temporary suffix."""
     return name.rsplit(".", 2)[0] if name.endswith(PART) else name
 

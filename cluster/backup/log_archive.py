@@ -224,8 +224,8 @@ def check_target(target: Target, index: int, now_ms: int) -> None:
 
 def utc(at_ms: int) -> str:
     """Format a timestamp as RFC 3339 in UTC, which `--to-time` accepts."""
-    moment = datetime.fromtimestamp(at_ms / 1000, UTC)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    timestamp = datetime.fromtimestamp(at_ms / 1000, UTC)
+    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
@@ -324,8 +324,8 @@ def _hides_entries(file: KeptFile, reached: int) -> bool:
         if at == 0 and stop == len(rest) and last >= reached:
             return True  # The last entry has its full length but is corrupt.
         if reached < index < INDEX_MAX and stop <= len(rest):
-            whole = rest[at:stop]
-            if whole == record(index, digest, whole[HEAD.size :]):
+            candidate = rest[at:stop]
+            if candidate == record(index, digest, candidate[HEAD.size :]):
                 return True
     return False
 

@@ -23,7 +23,7 @@ from typing import Any, BinaryIO
 from cluster.settings import without_credentials
 from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
 
-from .atomic_files import PART, make_folder, part_name, replace_file, whole_name
+from .atomic_files import PART, final_name, make_folder, part_name, replace_file
 from .errors import BackupError
 from .folder_ownership import MARK
 from .history_coverage import HistoryRangeCache
@@ -258,7 +258,7 @@ class Copies:
             return
         oldest, spared = fulls[-keep], self.holdings.spared(fulls, keep)
         if leads:
-            old = [name for name in names if _is_old(whole_name(name), oldest)]
+            old = [name for name in names if _is_old(final_name(name), oldest)]
             self.store.remove([name for name in old if name not in spared])
         for path, name, _ in self._files(folder):
             if _is_old(name, oldest):

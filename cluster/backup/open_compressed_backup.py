@@ -247,8 +247,8 @@ def _repacked(origin: Path, members: Iterable[_Member], into: Path) -> Path:
                     )
                 file = opened_files.enter_context(files[folder / name].open())
                 parts[name] = file  # type: ignore[assignment]
-            with into.open("xb") as whole:
-                whole.writelines(stream(manifest, parts))
+            with into.open("xb") as tar_file:
+                tar_file.writelines(stream(manifest, parts))
         return into
     if len(files) == 1:
         with next(iter(files.values())).open() as file:

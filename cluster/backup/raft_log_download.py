@@ -77,7 +77,7 @@ class NodeLog:
         """The size of the tar in bytes."""
         return size_of_tar({name: size for name, _, size in self._files})
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Yield the tar as chunks of bytes."""
         return byte_chunks(self.parts())
 

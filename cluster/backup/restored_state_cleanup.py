@@ -32,7 +32,8 @@ def is_quiet(state: State) -> bool:
 
 
 def allows_fencing(level_max: int) -> bool:
-    """Whether this bound on the feature level (0: none) lets fencing tokens follow the clock."""
+    """Return whether this bound on the feature level (0: none) lets fencing tokens follow the
+    clock."""
     return not level_max or level_max >= ISOLATION
 
 

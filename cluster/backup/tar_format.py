@@ -39,7 +39,7 @@ class Extent:
         self.size = size
         self.sent = 0
 
-    def pieces(self) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """Read the remaining bytes in chunks, for consumers that cannot send from a file."""
         self.file.seek(self.sent)
         while chunk := self.file.read(min(CHUNK_BYTES, self.size - self.sent)):
@@ -53,7 +53,7 @@ def byte_chunks(parts: Iterable[bytes | Extent]) -> Iterator[bytes]:
         if isinstance(part, bytes):
             yield part
         else:
-            yield from part.pieces()
+            yield from part.chunks()
 
 
 def size_of(manifest: Manifest) -> int:

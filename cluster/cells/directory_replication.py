@@ -57,7 +57,7 @@ class Publisher:
     def others(self) -> list[str]:
         return [row.name for row in tables.cells(self._state()).active() if row.name != HOME]
 
-    def unheard(self) -> list[str]:
+    def unsynced_cells(self) -> list[str]:
         """Return the cells that may have rows that `home` does not have yet."""
         return [name for name in self.others() if name not in self._copied]
 

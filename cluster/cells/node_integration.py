@@ -246,14 +246,14 @@ class CellRuntime:
         assert self.publisher is not None
         if tables.identity(self._raft.state) is None:
             return CHECK_SECONDS
-        if not self.is_ready and not self.publisher.unheard() and not self._may_lack_cells():
+        if not self.is_ready and not self.publisher.unsynced_cells() and not self._may_lack_cells():
             await self.confirm()
         if self.is_ready and self.publisher.others() and urls != self.urls_of(HOME):
             await self._propose(PutCell(HOME, urls))
         return CHECK_SECONDS if self.is_ready else RETRY_SECONDS
 
     def _may_lack_cells(self) -> bool:
-        """Whether a restored `home` that knows no other cell may have been split since."""
+        """Return whether a restored `home` that knows no other cell may have been split since."""
         state = self._raft.state
         is_expected = self._services.settings.restore_awaits_cells or splits(state).current
         return bool(is_expected) and len(tables.cells(state).active()) < 2

@@ -363,7 +363,7 @@ async def place_tenant(call: Call[TenantCellRequest, Query]) -> TenantCellView:
 
 
 async def _has_data(services: Services, tenant: str) -> bool:
-    """Whether this cell has something under the tenant's prefix that a move would strand."""
+    """Return whether this cell has something under the tenant's prefix that a move would strand."""
     state, prefix = services.raft.state, prefix_of(tenant)
     named = (each for each in state.tables.standalone.values() if isinstance(each, NamedRows))
     if (

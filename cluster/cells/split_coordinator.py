@@ -112,7 +112,7 @@ async def reserve(services: Services, name: str, reservation: Reservation) -> No
 
 async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
     """Describe what would span the two cells, or return "" if nothing does."""
-    await services.raft.whole()
+    await services.raft.between_entries()
     found = at_once(find_crossings(services.raft.state, tenants))
     found += [each for each in _triggers(services, frozenset(tenants)) if each not in found]
     found += _stranded_workers(services, frozenset(tenants))

@@ -34,7 +34,8 @@ NO_SPLIT = "This cell has not been split, and no split is in progress."
 
 
 def _require_own(services: Services, name: str) -> None:
-    """The router has sent the request to the cell `name`, if there is one."""
+    """Refuse the request unless `name` is this cell. The router has sent the request to the cell
+    `name`, if there is one."""
     if name != tables.own_cell(services.raft.state):
         raise refusal(Rejected.UNKNOWN, about=PutCell(name, ()))
 

@@ -172,7 +172,7 @@ def _each(some: object) -> Iterator[object]:
 
 
 def changes_directory(endpoint: Endpoint) -> bool:
-    """Whether a request to this route may change what the other cells copy from `home`."""
+    """Return whether a request to this route may change what the other cells copy from `home`."""
     is_write = endpoint.method != "GET" or endpoint.path == "/v1/access/return"
     is_deletion = endpoint.method == "DELETE" and endpoint.path == TENANT
     return is_deletion or (
@@ -181,7 +181,8 @@ def changes_directory(endpoint: Endpoint) -> bool:
 
 
 def is_about_cluster(endpoint: Endpoint) -> bool:
-    """Whether the route operates a cluster or serves a page, and touches nothing of a tenant."""
+    """Return whether the route operates a cluster or serves a page, and touches nothing of a
+    tenant."""
     return endpoint.path.startswith(OF_CLUSTER) or endpoint.path == "/v1/access" or (
         endpoint.local and endpoint.need.is_open
     )  # fmt: skip
@@ -229,7 +230,8 @@ async def targets_of(
 
 
 def _of_open_route(state: State, request: web.Request) -> list[str]:
-    """Webhooks, check-ins and answer links carry their own credential, so only the URL counts."""
+    """Return the cells that may serve a route that needs no API key. Webhooks, check-ins and answer
+    links carry their own credential, so only the URL counts."""
     choice = Choice(state, HOME)
     choice.id(request.match_info.get("link"))
     owner = tables.owner_of(state, request.match_info.get("name", ""))

@@ -14,10 +14,12 @@ class Clock(Protocol):
     """A source of wall time and monotonic time."""
 
     def now_ms(self) -> int:
-        """Milliseconds since 1970 in UTC: may jump when the machine's clock is corrected."""
+        """Return the milliseconds since 1970 in UTC. The value may jump when the machine's clock is
+        corrected."""
 
     def monotonic_ms(self) -> int:
-        """Milliseconds since some start: never jumps, means nothing on another machine."""
+        """Return the milliseconds since an arbitrary start. The value never jumps, and means
+        nothing on another machine."""
 
 
 class SystemClock:

@@ -24,7 +24,7 @@ from typing import Literal
 CHANGES_KEPT = 64
 
 WAIT_MS = 300_000  # After a jump, a clock counts as steady once it has run this long.
-FORMER_MAX = 16  # How many earlier bases of the wall clock are remembered.
+EARLIER_BASES_MAX = 16  # How many earlier bases of the wall clock are remembered.
 
 Kind = Literal["refused", "outvoted", "returned", "majority", "steady", "operator"]
 
@@ -89,9 +89,10 @@ class WallTime:
         self._base_ms: int | None = None
         self._since_ms = 0  # Backdated by the time spent at this base earlier.
         self._has_jumped = False
-        self._earlier_bases: deque[tuple[int, int]] = deque(maxlen=FORMER_MAX)  # (base, duration)
+        # (base, duration)
+        self._earlier_bases: deque[tuple[int, int]] = deque(maxlen=EARLIER_BASES_MAX)
 
-    def look(self, base_ms: int, elapsed_ms: int) -> None:
+    def observe(self, base_ms: int, elapsed_ms: int) -> None:
         before_ms, self._base_ms = self._base_ms, base_ms
         if before_ms is None:
             self._since_ms = elapsed_ms
@@ -148,7 +149,7 @@ class Guard:
     def read(self, wall_ms: int, elapsed_ms: int) -> int:
         """Return the time that the node should use, given these readings."""
         own_ms = wall_ms - elapsed_ms
-        self.wall.look(own_ms, elapsed_ms)
+        self.wall.observe(own_ms, elapsed_ms)
         base_ms = own_ms if self._base_ms is None else self._base_ms
         off_ms = own_ms - base_ms
         if abs(off_ms) <= self.bound_ms:

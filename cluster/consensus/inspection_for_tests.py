@@ -75,7 +75,7 @@ class Probe:
         return self.journal.term_at(index)
 
     def entry_at(self, index: int) -> Entry:
-        """(bytes, index, term), where the bytes begin with the kind of the entry."""
+        """Return the entry as (bytes, index, term). The bytes begin with the kind of the entry."""
         return self.journal.entry_at(index)
 
     @property
@@ -116,9 +116,9 @@ class Probe:
         return self.core.counters.entries_sent
 
     @property
-    def heard_leader_at(self) -> float:
+    def leader_contact_at(self) -> float:
         """When the last valid message from a leader was handled, on this node's clock."""
-        return self.core.election.last_heard
+        return self.core.election.last_contact_at
 
     @property
     def promised_vote(self) -> tuple[str, int]:

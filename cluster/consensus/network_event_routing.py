@@ -102,8 +102,8 @@ class Events(RaftComponent):
         if event.epoch != self._network.epoch(peer) and not self._old_connections:
             self._counters.dropped["old_connection"] += 1
             return
-        if absurdity := implausibility_of(message, len(blob), self._engine.term):
-            self._counters.dropped[absurdity] += 1
+        if implausibility := implausibility_of(message, len(blob), self._engine.term):
+            self._counters.dropped[implausibility] += 1
             return
         handler = self._handlers.get(type(message))
         try:
@@ -112,7 +112,7 @@ class Events(RaftComponent):
             elif isinstance(message, Append):
                 self._acceptor.on_append(peer, message, blob)
             elif isinstance(message, SnapshotChunk):
-                if self._acceptor.on_chunk_heard(peer, message) and self.installer is not None:
+                if self._acceptor.on_chunk_received(peer, message) and self.installer is not None:
                     self.installer.on_chunk(peer, message, bytes(blob))
             else:
                 self._counters.dropped["unexpected_message"] += 1
@@ -133,21 +133,21 @@ def implausibility_of(message: Message, blob_bytes: int, own_term: int) -> str:
     return "absurd_message" if contradicts and contradicts(message, blob_bytes) else ""
 
 
-def _is_absurd_append(message: Append, blob_bytes: int) -> bool:
+def _is_implausible_append(message: Append, blob_bytes: int) -> bool:
     return message.prev_term > message.term or bool(blob_bytes) != bool(message.count)
 
 
-def _is_absurd_campaign(message: RequestVote | PreVote, blob_bytes: int) -> bool:
+def _is_implausible_campaign(message: RequestVote | PreVote, blob_bytes: int) -> bool:
     return message.last_term > message.term
 
 
-def _is_absurd_chunk(message: SnapshotChunk, blob_bytes: int) -> bool:
+def _is_implausible_chunk(message: SnapshotChunk, blob_bytes: int) -> bool:
     return message.index_term > message.term or message.offset + blob_bytes > message.size
 
 
 CONTRADICTIONS: dict[type[Message], Callable[[Any, int], bool]] = {
-    Append: _is_absurd_append,
-    RequestVote: _is_absurd_campaign,
-    PreVote: _is_absurd_campaign,
-    SnapshotChunk: _is_absurd_chunk,
+    Append: _is_implausible_append,
+    RequestVote: _is_implausible_campaign,
+    PreVote: _is_implausible_campaign,
+    SnapshotChunk: _is_implausible_chunk,
 }

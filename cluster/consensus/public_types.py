@@ -34,7 +34,8 @@ class ReplicatedMachine(Protocol):
         """Replaces the whole state; raises ValueError on malformed content."""
 
     async def before_truncate(self, index: int) -> None:
-        """Awaited before log entries up to `index` are replaced by a finished snapshot."""
+        """Prepare for a finished snapshot to replace the log entries up to `index`. The replacement
+        waits for this method."""
 
 
 @runtime_checkable
@@ -155,7 +156,8 @@ class LogDivergedError(FatalError):
 
 
 def exit_process(reason: str) -> None:
-    """Default fatal hook: says why once and ends the process with code 70, without cleanup.
+    """Report the reason once and end the process with code 70, without cleanup. This is the default
+    handler of fatal errors.
 
     A failed fsync must never be retried (the kernel may have dropped the pages), so there is
     nothing useful left to do here: https://wiki.postgresql.org/wiki/Fsync_Errors

@@ -168,7 +168,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Index of the no-op of the latest leadership, 0 before the first."""
         return int(self._SyncObj__noopIDx or 0)
 
-    def heard_from(self, peer: str) -> float:
+    def last_response_at(self, peer: str) -> float:
         """Return when the leader last got a response from `peer`, on the engine's clock."""
         return float(self._SyncObj__lastResponseTime.get(self._nodes[peer], 0.0))
 
@@ -212,7 +212,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Hands a message that passed the guards to the engine."""
         self._SyncObj__onMessageReceived(self._nodes[peer], message)
 
-    def hear(self, peer: str, term: int, commit: int, entries: list[Entry]) -> bool:
+    def append_directly(self, peer: str, term: int, commit: int, entries: list[Entry]) -> bool:
         """Append entries at the end of the log and advance the commit index, bypassing the library.
 
         Return False without changes if the leader or term is new, or a transfer is in progress.

@@ -101,7 +101,8 @@ install_hooks()
 
 
 def now() -> float:
-    """Seconds on the engine's clock; looked up at call time, as tests and simulation replace it."""
+    """Return the seconds on the engine's clock. The clock is looked up on each call, because tests
+    and the simulation replace it."""
     at: float = library.monotonicTime()
     return at
 

@@ -617,8 +617,8 @@ class Consensus:
         if self._spiller.is_due(core.journal):
             self._keep(asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload)))
         wanted = core.regions.tick() if core.regions.is_in_use and not core.halted else None
-        if heir := core.space.successor() or core.doubts.successor() or wanted:
-            self._keep(asyncio.ensure_future(give_way(core, self.wake, heir)))
+        if successor := core.space.successor() or core.doubts.successor() or wanted:
+            self._keep(asyncio.ensure_future(give_way(core, self.wake, successor)))
 
     def _on_durable(self, batch: Batch, seconds: float, fsyncs: int, written: int) -> None:
         self._counters.fsync.add(seconds)

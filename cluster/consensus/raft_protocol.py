@@ -202,7 +202,7 @@ class Core:
             self.replicator.commit()
             self.applier.apply(engine.commit_index)
             self.proposals.call_back()
-            self.announcer.look()
+            self.announcer.announce_if_advanced()
         else:
             self.journal.kick()
             if self._may_defer(event):
@@ -212,7 +212,7 @@ class Core:
             self.run_soon()
 
     def _may_defer(self, event: Received) -> bool:
-        """Whether this follower leaves the committed entries for later.
+        """Return whether this follower leaves the committed entries for later.
 
         While small entries keep arriving, a follower only stores and acknowledges them. It applies
         a few dozen in one go, which takes less than half the CPU time, because the code is then in
@@ -247,7 +247,7 @@ class Core:
         self._deferred_until = 0.0
         if self.lease.period_ms:
             self.lease.enforce()
-        self.space.look()
+        self.space.refresh()
         self.counters.runs += 1
         # This comes before counting acknowledgements, which uses the current voters.
         self.membership.consider()
@@ -262,14 +262,14 @@ class Core:
         self._will_tick = False
         engine.tick()
         journal.kick()
-        self.disk_watch.look(self._last_run)
+        self.disk_watch.check(self._last_run)
         self.proposals.expire()
         self.roster.settled(engine.applied_index)
         self.reads.step()
         self._report_role()
         self.proposals.call_back()
         self.reads.call_back()
-        self.announcer.look()
+        self.announcer.announce_if_advanced()
         queued = self.proposals.queued
         more = queued and self.intake_open and not self.membership.is_naming
         applied = engine.applied_index

@@ -105,7 +105,7 @@ def term_at(consensus: Consensus, index: int) -> int | None:
     return None if consensus._core is None else consensus._core.journal.term_at(index)
 
 
-def hears_leader(consensus: Consensus) -> bool:
+def has_leader_contact(consensus: Consensus) -> bool:
     """Return whether this node leads or has heard from its leader lately. A learner never
     campaigns, so it goes on naming a leader that has failed."""
     core = consensus._core
@@ -127,7 +127,7 @@ def is_current(consensus: Consensus) -> bool:
     return (
         applied >= core.known_commit_index()
         and core.journal.term_at(applied) == core.engine.term
-        and hears_leader(consensus)
+        and has_leader_contact(consensus)
     )
 
 

@@ -250,7 +250,7 @@ def entries_are_sound(message: Append, entries: list[Entry]) -> bool:
 
 
 def log_is_current(last_term: int, last_index: int, own_term: int, own_index: int) -> bool:
-    """Raft 5.4.1: the candidate's log is at least as complete as the voter's."""
+    """Return whether the candidate's log is at least as complete as the voter's (Raft 5.4.1)."""
     return (last_term, last_index) >= (own_term, own_index)
 
 

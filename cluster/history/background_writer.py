@@ -79,7 +79,7 @@ class History:
         self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
         self._readers = Readers(path, self.exchange.retry_after_repair)
         self.search = self._readers.search  # runs other modules' queries in the search thread
-        self.functions, self.crews = StepJournalHistory(self._readers), WorkerCountHistory()
+        self.functions, self.worker_counts = StepJournalHistory(self._readers), WorkerCountHistory()
         self.ids = PastIds(self._readers)
         self._upkeep = Maintenance(path, self._writer_store, retention_ms, clock)
         self.hurry = self._upkeep.hurry
@@ -197,8 +197,8 @@ class History:
         return None if self._is_hidden(row.queue, row.index, row.finished_ms) else row
 
     def _is_hidden(self, name: str, index: int, at_ms: int) -> bool:
-        """Whether a row of this queue or schedule belongs to a tenant that was deleted since, or
-        that stayed in the cell from which this one was split."""
+        """Returns whether a row of this queue or schedule belongs to a tenant that was deleted
+        since, or that stayed in the cell from which this one was split."""
         tenant, dot, _ = name.partition(".")
         if self._shown and at_ms <= self._shown[1] and not (dot and tenant in self._shown[0]):
             return True
@@ -379,7 +379,7 @@ class History:
         self._writer_store.close()
 
     def stats(self) -> dict[str, int | bool]:
-        """Counters since the start, for metrics."""
+        """Returns the counters since the start, for metrics."""
         return {
             **self._counts,
             **self._upkeep.stats(),
@@ -399,8 +399,8 @@ class History:
             self._missing.came(index)
 
     def _has_room(self, index: int, finished: Sequence[Finished], events: int = 0) -> bool:
-        """Whether these rows fit in memory while writing fails or lags. Logs and counts rows that
-        do not fit."""
+        """Returns whether these rows fit in memory while writing fails or lags. Logs and counts
+        rows that do not fit."""
         size = size_bytes(finished) + 200 * events
         buffered = self._buffer.rows + self._writing.rows + len(self._events)
         buffered += len(finished) + events
@@ -470,15 +470,15 @@ class History:
     def _write(self, index_last: int, complete_to: int, replaying: bool, *, durable: bool) -> None:
         events, lacks = self._events_writing, self._missing
         if self._writing.rows or events or lacks.writing or durable:
-            ended = FinishedBatch.of(self._writing.lots)
+            ended = FinishedBatch.of(self._writing.batches)
             if replaying:
                 ended = self._writer_store.without_known(ended)
             self._writer_store.write(
                 ended, index_last, durable=durable, events=events, complete_to=complete_to,
-                new_gaps=lacks.writing, also=(self.functions.write, self.crews.write),
+                new_gaps=lacks.writing, also=(self.functions.write, self.worker_counts.write),
             )  # fmt: skip
             self.functions.written()
-            self.crews.written()
+            self.worker_counts.written()
             self._counts["rows_written"] += sum(map(len, ended.in_turn()))
             self._index_written = max(self._index_written, index_last)
             self._writing, self._events_writing, lacks.writing = WriteBuffer(), [], []
@@ -545,7 +545,7 @@ class PastIds:
 def _known(store: Store, job_ids: Sequence[int]) -> set[int]:
     found = set[int]()
     sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
-    with store.moment():
+    with store.read_transaction():
         for job_id in job_ids:
             chunks = store.db.execute(sql, (job_id >> BAND_BITS, job_id, job_id)).fetchall()
             if any(store.chunk(chunk_id).find(job_id) is not None for (chunk_id,) in chunks):
@@ -557,22 +557,22 @@ class WriteBuffer:
     """The write buffer: finished jobs that are not in the file yet, as one list per log entry.
 
     Adding a list takes constant time, because the index by job id is built lazily on lookup. One
-    thread adds and queries. Another thread may read `lots` once adding has stopped.
+    thread adds and queries. Another thread may read `batches` once adding has stopped.
     """
 
     def __init__(self, entries: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
-        self.lots = [] if entries is None else entries
-        self.rows = sum(len(finished) for _, finished in self.lots)
+        self.batches = [] if entries is None else entries
+        self.rows = sum(len(finished) for _, finished in self.batches)
         self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
         self._indexed = 0
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
-        self.lots.append((index, finished))
+        self.batches.append((index, finished))
         self.rows += len(finished)
 
     def then(self, later: WriteBuffer) -> WriteBuffer:
         """Returns a new buffer with this buffer's rows followed by those of `later`."""
-        return WriteBuffer(self.lots + later.lots)
+        return WriteBuffer(self.batches + later.batches)
 
     def find(self, job_id: int) -> FinishedJob | None:
         found = self._all().get(job_id)
@@ -603,11 +603,11 @@ class WriteBuffer:
 
     def _all(self) -> dict[int, tuple[int, Finished]]:
         by_id = self._by_id
-        for index, lot in self.lots[self._indexed :]:
-            for finished in lot:
+        for index, batch in self.batches[self._indexed :]:
+            for finished in batch:
                 job_id = finished.job.id
                 other = by_id.get(job_id)
                 if other is None or other[0] <= index:
                     by_id[job_id] = (index, finished)
-        self._indexed = len(self.lots)
+        self._indexed = len(self.batches)
         return by_id

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 
 from cluster.machine.effects import Effects, Ended, Finished
 
-Lot = tuple[int, Sequence[Finished]]  # a log index and its rows
+EntryRows = tuple[int, Sequence[Finished]]  # a log index and its rows
 
 
-def rows_of_entry(effects: Effects, index: int) -> list[Lot]:
+def rows_of_entry(effects: Effects, index: int) -> list[EntryRows]:
     """Returns the rows that entry `index` adds, as non-empty lists with earlier outcomes first."""
     if not (effects.has_replays or effects.jobs_undone or effects.jobs_dead_again):
         return [(index, effects.jobs_finished)] if effects.jobs_finished else []

@@ -26,7 +26,7 @@ log = logging.getLogger("quorate.history")
 
 
 def is_broken(error: HistoryError) -> bool:
-    """Whether the error concerns the whole file, as opposed to one chunk, a full disk or
+    """Returns whether the error concerns the whole file, as opposed to one chunk, a full disk or
     permissions."""
     if isinstance(error, HistoryDamagedError):
         return not error.chunk_id

@@ -249,8 +249,8 @@ class Totals:
         read: Callable[[int], Chunk],
         read_fresh: Callable[[int], Chunk | None] = lambda chunk_id: None,
     ) -> None:
-        """`db` is only read. `read` loads a chunk. `read_fresh` returns the aggregated columns of a
-        recently written chunk, if they are still in memory."""
+        """Sets up the totals. `db` is only read. `read` loads a chunk. `read_fresh` returns the
+        aggregated columns of a recently written chunk, if they are still in memory."""
         self._db = db
         self._read = read
         self._read_fresh = read_fresh

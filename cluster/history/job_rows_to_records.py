@@ -230,15 +230,15 @@ class PartitionedBatch(FinishedBatch):
         for part in self._parts:
             count = len(part.ids)
             if start < count and stop > 0:
-                whole = start <= 0 and stop >= count
-                yield part if whole else part.between(max(start, 0), stop)
+                covers_all = start <= 0 and stop >= count
+                yield part if covers_all else part.between(max(start, 0), stop)
             start, stop = start - count, stop - count
 
 
 def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[BatchPart] | None:
     """Splits the jobs into parts in id order. Returns None if every job has a row, or if the ids
     are out of order or interleaved."""
-    if not any(isinstance(entry_jobs, Ended) and entry_jobs.unmade for _, entry_jobs in entries):
+    if not any(isinstance(entry_jobs, Ended) and entry_jobs.lazy_runs for _, entry_jobs in entries):
         return None
     parts = [part for index, entry_jobs in entries for part in _parts_of_entry(index, entry_jobs)]
     parts.sort(key=lambda part: part.ids[0])
@@ -255,7 +255,7 @@ def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[Batch
 
 def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[BatchPart]:
     for rows, together in (
-        entry_jobs.pieces() if isinstance(entry_jobs, Ended) else [(entry_jobs, None)]
+        entry_jobs.segments() if isinstance(entry_jobs, Ended) else [(entry_jobs, None)]
     ):
         if isinstance(together, EndedRun):
             yield BatchPart(index, together.ids, (), together)
@@ -345,9 +345,9 @@ def needs_bytes(needs: Needs | KeyRow | None) -> bytes:
 @lru_cache(maxsize=1024)
 def _around_value(key: str) -> tuple[bytes, bytes]:
     """Returns the encoded bytes before and after the value, for a job with this single key."""
-    whole, value = _encode(((), (((key, "", 1),), None))), _encode("")
-    at = whole.rindex(value)
-    return whole[:at], whole[at + len(value) :]
+    encoded, value = _encode(((), (((key, "", 1),), None))), _encode("")
+    at = encoded.rindex(value)
+    return encoded[:at], encoded[at + len(value) :]
 
 
 def read_needs(needs: bytes) -> Needs | None:
@@ -384,8 +384,8 @@ def _has_none(extras: list[Any]) -> bool:
 
 
 def _have_rare_fields(finished: list[Finished]) -> bool:
-    """Whether any job has a rarely used field. This check takes a quarter of the time of building
-    those columns."""
+    """Returns whether any job has a rarely used field. This check takes a quarter of the time of
+    building those columns."""
     having = [
         each for each in finished
         if each.error_type or each.error_message or each.log or each.needs is not None

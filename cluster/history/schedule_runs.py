@@ -59,7 +59,7 @@ def write(
 def run_ids(
     db: sqlite3.Connection, schedule_id: str, nominal_ms: int | None, before_id: int, limit: int
 ) -> list[int]:
-    """Ids of finished runs below `before_id`, newest first."""
+    """Returns the ids of finished runs below `before_id`, newest first."""
     sql, arguments = "SELECT job_id FROM run WHERE schedule_id = ?", [schedule_id]
     numbers = [before_id, limit]
     if nominal_ms is not None:
@@ -72,7 +72,8 @@ def run_ids(
 def run_ids_by_date(
     db: sqlite3.Connection, schedule_id: str, from_ms: int, until_ms: int, limit: int
 ) -> list[int]:
-    """Ids of finished runs with nominal times in [from_ms, until_ms), the latest time first."""
+    """Returns the ids of finished runs with nominal times in [from_ms, until_ms), the latest time
+    first."""
     sql = (
         "SELECT job_id FROM run WHERE schedule_id = ? AND nominal_ms >= ? AND nominal_ms < ?"
         " ORDER BY nominal_ms DESC, job_id DESC LIMIT ?"

@@ -215,7 +215,8 @@ def failure(path: Path, verb: str, error: Exception) -> HistoryError:
 
 
 def is_damage(error: Exception) -> bool:
-    """Whether the error means corrupt content, as opposed to permissions, disk space or locking."""
+    """Returns whether the error means corrupt content, as opposed to permissions, disk space or
+    locking."""
     if isinstance(error, sqlite3.Error):
         return type(error) is sqlite3.DatabaseError  # its subclasses do not mean corruption
     return True
@@ -226,8 +227,8 @@ def _columns(db: sqlite3.Connection, table: str) -> set[str]:
 
 
 def _is_too_old(db: sqlite3.Connection, version: int) -> bool:
-    """Whether the file predates feature level 4. Old chunks without a log index make it too old
-    even if a later release has written to it since."""
+    """Returns whether the file predates feature level 4. Old chunks without a log index make it too
+    old even if a later release has written to it since."""
     if version < SCHEMA_VERSION or "sum" not in _columns(db, "chunk"):
         return True
     return db.execute("SELECT 1 FROM chunk WHERE last_index IS NULL LIMIT 1").fetchone() is not None

@@ -120,7 +120,7 @@ class Store:
         return self._db
 
     @contextmanager
-    def moment(self) -> Iterator[None]:
+    def read_transaction(self) -> Iterator[None]:
         """Runs the block in a read transaction, so a chunk that a query found stays readable even
         if it is pruned or merged meanwhile."""
         if self._db.in_transaction:
@@ -136,7 +136,7 @@ class Store:
                 self._db.execute("ROLLBACK")
 
     def index_last(self) -> int:
-        """The highest Raft index whose rows are in the file."""
+        """Returns the highest Raft index whose rows are in the file."""
         return self.standing().index_last
 
     def standing(self) -> WriteProgress:
@@ -201,9 +201,9 @@ class Store:
         return left
 
     def find(self, job_id: int) -> FinishedJob | None:
-        """The latest row of one job."""
+        """Returns the latest row of one job."""
         sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
-        with self.moment():
+        with self.read_transaction():
             chunk_ids = self._read(sql, (job_id >> BAND_BITS, job_id, job_id))
             latest = _latest([self.chunk(chunk_id) for (chunk_id,) in chunk_ids], job_id)
         return None if latest is None else self._row(*latest)
@@ -218,7 +218,7 @@ class Store:
         """
         found: list[FinishedJob] = []
         end_s = time.monotonic() + PAGE_SECONDS
-        with self.moment(), contextlib.ExitStack() as stack:
+        with self.read_transaction(), contextlib.ExitStack() as stack:
             wanted = self._wanted(query)
             bottom, bands = self._bands(wanted, (before_id - 1) >> BAND_BITS)
             for band in stack.enter_context(contextlib.closing(bands)):
@@ -314,7 +314,8 @@ class Store:
             raise failure(self._path, "read", error) from error
 
     def steps_after(self, job_id: int) -> list[step_journals.StoredSteps]:
-        """The stored steps of the next jobs with higher ids. Empty at the end."""
+        """Returns the stored steps of the next jobs with higher ids. The result is empty at the
+        end."""
         try:
             return step_journals.page(self._db, job_id)
         except sqlite3.Error as error:
@@ -536,7 +537,7 @@ def _push(
 def _is_replaced(
     job_id: int, index: int, reaching: Sequence[ChunkOutline], read: Callable[[int], Chunk]
 ) -> bool:
-    """Whether the job finished again after log entry `index`."""
+    """Returns whether the job finished again after log entry `index`."""
     for outline in reaching:
         if outline.last_index > index:
             rows = read(outline.chunk_id)

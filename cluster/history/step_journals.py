@@ -116,8 +116,8 @@ class StepJournalHistory:
 
 def read(db: sqlite3.Connection, job_id: int) -> Function | None:
     sql = "SELECT said FROM past_function WHERE job_id = ?"
-    for (said,) in db.execute(sql, (job_id,)):
-        return _decode(zlib.decompress(said))
+    for (encoded,) in db.execute(sql, (job_id,)):
+        return _decode(zlib.decompress(encoded))
     return None
 
 
@@ -134,7 +134,7 @@ def stored(db: sqlite3.Connection, job_ids: Sequence[int]) -> list[StoredSteps]:
 
 
 def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
-    """The next rows by job id, about PAGE_BYTES of them. Empty at the end."""
+    """Returns the next rows by job id, about PAGE_BYTES of them. The result is empty at the end."""
     found, size = list[StoredSteps](), 0
     sql = f"SELECT {_COLUMNS} FROM past_function WHERE job_id > ? ORDER BY job_id LIMIT ?"
     with closing(db.execute(sql, (after_id, PAGE_ROWS))) as rows:

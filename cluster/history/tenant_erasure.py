@@ -85,7 +85,7 @@ class TenantEraser:
         rows = self._reader.chunk(chunk_id)
         left = [*_kept_positions(rows, requests, self._kept)]
         # rewriting would lose fields that a later release wrote
-        if len(left) == len(rows.ids) or not rows.is_whole:
+        if len(left) == len(rows.ids) or not rows.has_all_fields:
             return
         values = chunk_codec.thinned(rows, left)
         packed = chunk_codec.compressed(chunk_codec.encode(values, len(left))) if left else None

@@ -52,10 +52,10 @@ class WorkerCountHistory:
 
     def add(self, at_ms: int, workers: Mapping[Queues, int]) -> None:
         """Buffers the size of every worker pool at `at_ms`."""
-        largest = sorted(workers.items(), key=lambda crew: -crew[1])[:WORKER_POOLS_MAX]
+        largest = sorted(workers.items(), key=lambda pool: -pool[1])[:WORKER_POOLS_MAX]
         with self._lock:
             if len(self._waiting) < WAITING_MAX:
-                self._waiting += [WorkerCount(at_ms, *crew) for crew in largest or [((), 0)]]
+                self._waiting += [WorkerCount(at_ms, *pool) for pool in largest or [((), 0)]]
 
     def write(self, db: sqlite3.Connection) -> None:
         """Writes the buffered counts in the open transaction."""

@@ -206,13 +206,13 @@ def first_id(number: int) -> int:
 
 
 def is_confirmed(state: State) -> bool:
-    """Whether the directory was checked against the other cells since the last restore."""
+    """Return whether the directory was checked against the other cells since the last restore."""
     own = identity(state)
     return own is None or own.confirmed_life == state.first_own_id
 
 
 def is_unused(state: State) -> bool:
-    """Whether this cluster has nothing that it would lose by becoming a cell."""
+    """Return whether this cluster has nothing that it would lose by becoming a cell."""
     tables = state.tables
     has_work = state.totals.submitted or tables.schedules or len(tables.workflows)
     return not (has_work or tables.keys.tenants or identity(state) or state.first_own_id)

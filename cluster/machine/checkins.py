@@ -110,7 +110,7 @@ class Checkins(NamedRows[Checkin]):
     """The table of check-ins, by name."""
 
     section, row, rows_max = "checkins", Checkin, 10_000
-    moments = ("changed_ms", "heard_ms", "began_ms")
+    timestamp_fields = ("changed_ms", "heard_ms", "began_ms")
 
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((PREFIX + row.name, row.due_ms) for row in self.rows())

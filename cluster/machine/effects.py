@@ -73,7 +73,7 @@ class Ended(RunList[Finished]):
 
     def add_all(self, others: list[Finished]) -> None:
         """Append all entries of `others` without materialising lazy ones."""
-        for facts, together in others.pieces() if isinstance(others, Ended) else [(others, None)]:
+        for facts, together in others.segments() if isinstance(others, Ended) else [(others, None)]:
             if isinstance(together, EndedRun):
                 self.add_lazy_run(together.first(), len(together.ids), together)
             else:
@@ -83,7 +83,7 @@ class Ended(RunList[Finished]):
         """Return the job ids from position `start` on, without materialising lazy entries. `start`
         must not lie inside a lazy run."""
         ids: list[int] = []
-        for facts, together in self.pieces(start):
+        for facts, together in self.segments(start):
             ids += [each.job.id for each in facts] if together is None else together.ids
         return ids
 
@@ -195,7 +195,7 @@ class Listeners:
         self._listeners.append(Concern(listener, frozenset(kinds), in_parts))
         self._concerned.clear()
 
-    def in_turns(
+    def deliveries(
         self, effects: Effects, *, at_once: bool
     ) -> Iterator[tuple[Concerned, Effects] | None]:
         """Yield pairs of listeners and the effects to deliver to them. None means that the caller
@@ -218,8 +218,8 @@ class Listeners:
     def _find(self, happened: tuple[bool, ...]) -> Concerned:
         if len(self._concerned) >= SORTS_MAX:
             self._concerned.clear()
-        told = set(compress(KINDS, happened))
-        found = [e for e in self._listeners if not e.kinds or not e.kinds.isdisjoint(told)]
+        kinds = set(compress(KINDS, happened))
+        found = [e for e in self._listeners if not e.kinds or not e.kinds.isdisjoint(kinds)]
         self._concerned[happened] = found
         return found
 

@@ -48,7 +48,7 @@ class DeleteRule(Delete, array_like=True, frozen=True, gc=False, tag=136):
 
 class Rules(NamedRows[Rule]):
     section, row, rows_max = "rules", Rule, 1_000
-    moments = ("changed_ms", "since_ms")
+    timestamp_fields = ("changed_ms", "since_ms")
 
 
 def rules(state: State) -> Rules:

@@ -37,7 +37,7 @@ def check(state: State) -> None:
         if job.extra is not None:
             _check_extra(state, job, job.extra)
     _check_counts(state)
-    _check_turns(state)
+    _check_lock_queues(state)
     _check_holders(state)
     _check_keys(state)
     _check_notes(state)
@@ -87,7 +87,7 @@ def _check_extra(state: State, job: Job, extra: JobExtra) -> None:
         assert job.id <= held.job_id, f"{name}: an older job has its unique key"
 
 
-def _check_turns(state: State) -> None:
+def _check_lock_queues(state: State) -> None:
     """Check that running jobs hold their locks and that ready jobs could take theirs."""
     tables = state.tables
     rows = {row.name: row for row in tables.locks.rows()}

@@ -146,7 +146,7 @@ class Locks(Rows[str, Lock]):
         self.usage.add(prefix_owner(name), -1)
 
     def may_add(self, state: State, name: str) -> bool:
-        """Whether the table has room for a new lock of this name."""
+        """Return whether the table has room for a new lock of this name."""
         return self.usage.has_room(state, prefix_owner(name), 1, limit=LOCKS_MAX, share=LOCKS_SHARE)
 
     def _forget_waiters(self, name: str) -> None:

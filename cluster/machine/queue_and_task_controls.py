@@ -85,7 +85,7 @@ class Controls(Rows[tuple[str, str], Control]):
 
     section = "controls"
     row = Control
-    moments = ("paused_ms",)
+    timestamp_fields = ("paused_ms",)
 
     def __init__(self) -> None:
         super().__init__()

@@ -89,7 +89,7 @@ class Splits(Rows[int, Split]):
 
     section = "splits"
     row = Split
-    moments = ("cut_ms",)
+    timestamp_fields = ("cut_ms",)
 
     def put(self, row: Split) -> None:
         self._rows[row.number] = row
@@ -120,7 +120,7 @@ def splits(state: State) -> Splits:
 
 
 def is_founding(state: State) -> bool:
-    """Whether a new cell may still need this cluster's log up to its `SplitOff`."""
+    """Return whether a new cell may still need this cluster's log up to its `SplitOff`."""
     row = splits(state).current
     return row is not None and row.stage == "founding"
 

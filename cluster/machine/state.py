@@ -30,7 +30,7 @@ NO_JOBS = range(0)
 
 
 def _no_folder() -> None:
-    """A replay outside a node has no data folder."""
+    """Do nothing, because a replay outside a node has no data folder."""
 
 
 class State:
@@ -79,8 +79,8 @@ class State:
         self.slotless_ms: dict[int, dict[int, int]] = {}
         self.next_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
         self.ready_in_bulk: set[int] = set()  # within a batch: see `bulk.ready_alone`
-        self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_tell_stopped`
-        # Valid within one command, until `turn_taking.arrange`, and only while jobs need locks:
+        self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_notify_stopped`
+        # Valid within one command, until `lock_handover.arrange`, and only while jobs need locks:
         self.attempts_ended: list[int] = []
         self.locks_changed: dict[str, None] = {}  # locks that were taken or released
         self.lanes_changed: Iterable[int] = ()  # jobs that may belong in another lock wait queue
@@ -209,7 +209,7 @@ class State:
             if job.id in functions.by_job and (ended := functions.drop(job.id)) is not None:
                 effects.functions_ended.append((job, ended))
 
-    def bury(self, job: Job, finished: Finished, effects: Effects) -> None:
+    def dead_letter(self, job: Job, finished: Finished, effects: Effects) -> None:
         """Finish a job as failed and keep it as a dead letter. The leader's pruner limits their
         number."""
         self.finish(job, lifecycle.FAILED, finished, effects)

@@ -322,7 +322,7 @@ class Tables:
         self._counted_level = 0
 
     def __getitem__(self, kind: type[T]) -> T:
-        """The table of this class."""
+        """Return the table of this class."""
         table: T = self._by_class[kind]
         return table
 
@@ -353,7 +353,7 @@ class Tables:
                 del self.runs[schedule_id]
 
     def intern(self, spec: JobSpec) -> SpecRow:
-        """The shared row of this spec, created on first sight."""
+        """Return the shared row of this spec, creating it on first use."""
         row = self.specs.get(spec)
         if row is None:
             queue = self.queues.get(spec.queue)

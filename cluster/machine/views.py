@@ -204,7 +204,7 @@ def job(state: State, job_id: int) -> JobView | None:
 
 
 def queue_of(state: State, job_id: int) -> str | None:
-    """The queue of a live job or dead letter, at a fraction of the cost of `job`."""
+    """Return the queue of a live job or dead letter, at a fraction of the cost of `job`."""
     row = state.tables.jobs.get(job_id)
     if row is None and (dead := state.tables.dead.get(job_id)) is not None:
         row = dead.job
@@ -233,8 +233,8 @@ def is_known(state: State, job_id: int) -> bool:
 def jobs(
     state: State, wanted: JobFilter, before_id: int, limit: int, kinds: Kinds | None = None
 ) -> list[JobView]:
-    """Live jobs with ids below `before_id` (0: from the newest), newest first."""
-    ids = job_ids(state, wanted, before_id, limit, kinds, looks=None)
+    """Return the live jobs with ids below `before_id` (0: from the newest), newest first."""
+    ids = job_ids(state, wanted, before_id, limit, kinds, scan_limit=None)
     return [_live(state.tables.jobs[job_id]) for job_id in ids or ()]
 
 
@@ -265,7 +265,7 @@ def known_of(state: State, ids: Iterable[int], wanted: JobFilter) -> dict[int, J
 
 
 def dead_jobs(state: State, wanted: JobFilter, before_id: int, limit: int) -> list[JobView]:
-    """Dead letters with ids below `before_id` (0: from the newest), newest first."""
+    """Return the dead letters with ids below `before_id` (0: from the newest), newest first."""
     found = []
     maximum = before_id or None
     for job_id in state.tables.dead.irange(maximum=maximum, inclusive=(True, False), reverse=True):
@@ -399,7 +399,7 @@ def schedules_named(state: State, prefix: str) -> int:
 
 
 def tenants(state: State) -> list[Tenant]:
-    """Tenants that have quotas, by name."""
+    """Return the tenants that have quotas, by name."""
     return sorted(state.tables.tenants.rows(), key=lambda row: row.name)
 
 

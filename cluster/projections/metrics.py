@@ -99,7 +99,7 @@ class Metrics:
         # A job that ended while waiting for a retry was not running, so it has no duration.
         if (gone := effects.jobs_withdrawn) and (waited := {j.id for j in gone if j.started_ms}):
             ended = Ended(each for each in ended if each.job.id not in waited)
-        for first, count in ended.alike():
+        for first, count in ended.similar_runs():
             if first.job.started_ms and first.job.state != lifecycle.CANCELLED:
                 self._duration.observe(first.finished_ms - first.job.started_ms, count)
         for lag_ms in effects.schedule_lags_ms:
@@ -127,7 +127,8 @@ class Metrics:
         return page(self.collect())
 
     async def rendered(self) -> bytes:
-        """Like `render`, but does the work that grows with the number of queues in a thread."""
+        """Renders like `render`, but uses a thread for the work that grows with the number of
+        queues."""
         await load()
         state = self._state()
         queues = None if self.is_behind else views.queue_counts(state)
@@ -223,7 +224,7 @@ def _of_queues(queues: Sequence[QueueView]) -> Iterable[Metric]:
 
 
 def _largest(queues: Sequence[QueueView]) -> Sequence[QueueView]:
-    """All queues, or the largest and one row for the others."""
+    """Returns all queues, or the largest and one row for the others."""
     if len(queues) <= QUEUES_SHOWN_MAX:
         return queues
     shown = nlargest(QUEUES_SHOWN_MAX, queues, key=_size)

@@ -26,7 +26,7 @@ TENANT_TASK = "tenant's task"  # its name has a tenant prefix, like a queue's
 def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
     """Counts the finished jobs by (queue, task) and final state."""
     counted = Counter[tuple[tuple[str, str], int]]()
-    for first, count in effects.jobs_finished.alike():
+    for first, count in effects.jobs_finished.similar_runs():
         counted[first.job.kind.lane, first.job.state] += count
     return counted
 
@@ -106,7 +106,7 @@ class Outcomes:
         if effects.workers_departed:
             self._add_departures(effects.workers_departed, state.now_ms)
         lanes: dict[tuple[str, str], list[int]] = {}  # completed, failed, busy_ms
-        for first, count in effects.jobs_finished.alike():
+        for first, count in effects.jobs_finished.similar_runs():
             job = first.job
             if job.state == lifecycle.COMPLETED:
                 sums = lanes.setdefault(job.kind.lane, [0, 0, 0])

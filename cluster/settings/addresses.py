@@ -28,7 +28,7 @@ def parse_address(text: str, key: str) -> tuple[str, int]:
 
 
 def is_loopback(address: str) -> bool:
-    """Whether `host:port` can only be reached from this machine."""
+    """Return whether `host:port` can only be reached from this machine."""
     host, _ = parse_address(address, "address")
     if host == "localhost":
         return True  # The actual address is checked when the port is bound.

@@ -66,7 +66,7 @@ class LoopWatch:
         self._late_at_s = 0.0
         self._busy = 0.0  # The share of time that the loop spends on the CPU.
         # Used only by the thread.
-        self._excused_s = 0.0  # Silence before this time does not count as a stall.
+        self._ignore_before_s = 0.0  # Silence before this time does not count as a stall.
         self._wakes_s = 0.0
 
     @property
@@ -157,7 +157,7 @@ class LoopWatch:
         if overslept_s > self._warn_s * OVERSLEPT_SHARE:
             # The whole process was paused, so restart the measurement. If the loop is already known
             # to be stuck, subtract only the time that this thread missed.
-            self._excused_s = self._since(beat_s) + overslept_s if is_reported else now_s
+            self._ignore_before_s = self._since(beat_s) + overslept_s if is_reported else now_s
         stood_s = now_s - self._since(beat_s)
         if stood_s < self._warn_s:
             return self._warn_s - stood_s
@@ -170,7 +170,7 @@ class LoopWatch:
         return min(self._warn_s, CHORES_S)
 
     def _since(self, beat_s: float) -> float:
-        return max(beat_s, self._excused_s)
+        return max(beat_s, self._ignore_before_s)
 
     def _describe_stall(self, stood_s: float) -> str:
         frame = sys._current_frames().get(self._loop_thread)

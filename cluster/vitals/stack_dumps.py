@@ -15,7 +15,7 @@ TASKS_MAX = 2_000
 
 
 def stack_line(frame: FrameType | None, frames_max: int = FRAMES_MAX) -> str:
-    """`file:line in function`, innermost first, joined by ` < `."""
+    """Format a stack as `file:line in function`, innermost first, joined by ` < `."""
     places: list[str] = []
     while frame is not None and len(places) < frames_max:
         places.append(_place(frame))
@@ -29,7 +29,7 @@ def _place(frame: FrameType) -> str:
 
 
 def thread_stacks() -> list[str]:
-    """One line per thread of this process."""
+    """Return one line per thread of this process."""
     frames = sys._current_frames()
     return [
         f"{thread.name}: {stack_line(frames.get(thread.ident or 0))}"

@@ -446,7 +446,7 @@ class Scheduler:
     def submit_sync(
         self, name: str, payload: Any = UNSET, **options: Unpack[SubmitOptions]
     ) -> SyncHandle[Any]:
-        """`submit` for code without an event loop."""
+        """Submits like `submit`, for code without an event loop."""
         task = self.tasks.get(name)
         if task is not None:
             return task.submit_whole_sync(payload, {**options})
@@ -478,7 +478,7 @@ class Scheduler:
     def submit_many_sync(
         self, jobs: Iterable[AnyJob], *, outbox: Any = None
     ) -> list[SyncHandle[Any]]:
-        """`submit_many` for code without an event loop."""
+        """Submits like `submit_many`, for code without an event loop."""
         requests = [self._request(job) for job in jobs]
         if outbox is not None and self.client.has_outbox:
             return submit_to_outbox_sync(requests, outbox)
@@ -505,7 +505,7 @@ class Scheduler:
         return self.client.handle(job_id)
 
     def handle_sync(self, job_id: str) -> SyncHandle[Any]:
-        """`handle` for code without an event loop."""
+        """Returns a job's handle like `handle`, for code without an event loop."""
         client, thread = self.sync_parts()
         return SyncHandle(client.handle(job_id), thread)
 

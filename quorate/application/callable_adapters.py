@@ -13,7 +13,8 @@ from ..utils.lazy_annotations import ATTRIBUTES, header_of
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Whether the callable is a coroutine function, or an object with an async `__call__`."""
+    """Returns whether the callable is a coroutine function, or an object with an async
+    `__call__`."""
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004 - of an object
     )
@@ -58,7 +59,7 @@ def _code_of(function: Callable[..., Any]) -> Any:
 
 
 def _has_a_name(function: Any) -> bool:
-    """Whether the callable has a name. A partial has none, although Python 3.14 calls it a
+    """Returns whether the callable has a name. A partial has none, although Python 3.14 calls it a
     routine."""
     is_routine = inspect.isroutine(function) and not isinstance(function, partial)
     return is_routine or inspect.isclass(function)

@@ -64,7 +64,7 @@ class Group:
         return await self._begin(self._app.client.workflows, key)
 
     def submit_sync(self, *, key: str | None = None, outbox: None = None) -> SyncRun:
-        """`submit` for code without an event loop."""
+        """Submits like `submit`, for code without an event loop."""
         require_no_outbox(outbox)
         client, thread = self._app.sync_parts()
         return SyncRun(thread.call(self._begin(client.workflows, key)), thread)
@@ -93,7 +93,7 @@ class Chain:
         return await self._begin(self._app.client.workflows, key)
 
     def submit_sync(self, *, key: str | None = None, outbox: None = None) -> SyncRun:
-        """`submit` for code without an event loop."""
+        """Submits like `submit`, for code without an event loop."""
         require_no_outbox(outbox)
         client, thread = self._app.sync_parts()
         return SyncRun(thread.call(self._begin(client.workflows, key)), thread)

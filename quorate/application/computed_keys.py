@@ -13,7 +13,8 @@ Values = Mapping[str, Any]
 
 
 def is_computed(options: Values) -> bool:
-    """Whether any key or cost is a function. Raises TypeError if either option is not a mapping."""
+    """Returns whether any key or cost is a function. Raises TypeError if either option is not a
+    mapping."""
     if "keys" not in options and "costs" not in options:
         return False  # most tasks
     return any(callable(value) for name in COMPUTED for value in named(options, name).values())

@@ -498,7 +498,8 @@ class Context(Calls):
         return getattr(self._port, "is_crowded", False)
 
     def begin_clean_up(self) -> None:
-        """The function has found out that its job is cancelled. On the event loop only."""
+        """Records that the function has noticed its job's cancellation. It must be called on the
+        event loop."""
         if not self._cancelled:
             self.request_stop("cancelled")
             self.is_cleaning_up = True

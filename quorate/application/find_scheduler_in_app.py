@@ -54,5 +54,5 @@ def scheduler_of(value: Any, module: str = "") -> Scheduler | None:
 
 
 def has_scheduler(value: Any) -> bool:
-    """Whether `scheduler_of` would find one."""
+    """Returns whether `scheduler_of` would find a scheduler."""
     return isinstance(value, Scheduler) or hasattr(type(value), CARRIER)

@@ -86,11 +86,11 @@ class Signature(msgspec.Struct, frozen=True):
         if len(args) == 1 and not self.is_named and not (given and given.keys() & self.names):
             return args[0], dict(given)  # most submissions
         if "payload" in given and "payload" not in self.names:
-            return self._whole(args, given, owner)
+            return self._split_explicit_payload(args, given, owner)
         named = {name: value for name, value in given.items() if name in self.names}
         if not args and not named:
             return UNSET, dict(given)
-        if self._is_whole(args, named, owner):
+        if self._is_whole_payload(args, named, owner):
             return args[0], dict(given)
         if len(args) > self.positional:
             raise TypeError(
@@ -116,7 +116,7 @@ class Signature(msgspec.Struct, frozen=True):
             _warn(owner, self.names[0])
         return {name: named[name] for name in self.names if name in named}, options
 
-    def _whole(
+    def _split_explicit_payload(
         self, args: Sequence[Any], given: Mapping[str, Any], owner: str
     ) -> tuple[Any, dict[str, Any]]:
         options = {name: value for name, value in given.items() if name != "payload"}
@@ -128,15 +128,16 @@ class Signature(msgspec.Struct, frozen=True):
             )
         return given["payload"], options
 
-    def _is_whole(self, args: Sequence[Any], named: Mapping[str, Any], owner: str) -> bool:
+    def _is_whole_payload(self, args: Sequence[Any], named: Mapping[str, Any], owner: str) -> bool:
         is_alone = self.needs_names and len(args) == 1 and named.keys() <= OPTIONS
-        is_whole = is_alone and _is_object(args[0])
-        if is_whole and self.does_with_one:
-            _warn_of_whole(owner, self.names[0])
-        return is_whole
+        is_payload = is_alone and _is_object(args[0])
+        if is_payload and self.does_with_one:
+            _warn_of_positional_payload(owner, self.names[0])
+        return is_payload
 
     def might_be_all(self, args: Sequence[Any]) -> bool:
-        """Whether earlier releases would have treated the first argument as the whole payload."""
+        """Returns whether earlier releases would have treated the first argument as the whole
+        payload."""
         value = args[0] if args else None
         return (
             isinstance(value, Mapping)
@@ -161,14 +162,14 @@ class Signature(msgspec.Struct, frozen=True):
 
 
 def _is_object(value: Any) -> bool:
-    """Whether the value encodes to a JSON object, as a mapping, dataclass or model does."""
+    """Returns whether the value encodes to a JSON object, as a mapping, dataclass or model does."""
     if isinstance(value, (str, int, float, list, tuple, NoneType)):
         return False  # most values
     return isinstance(value, Mapping) or payloads.encode(value).lstrip()[:1] == b"{"
 
 
 @cache
-def _warn_of_whole(owner: str, name: str) -> None:
+def _warn_of_positional_payload(owner: str, name: str) -> None:
     """Warns, once per task, about a style from before `payload=`. If the value is untrusted, its
     author controls the other arguments too."""
     logger.warning(
@@ -249,8 +250,8 @@ def _hints_of(function: Callable[..., Any], name: str) -> dict[str, Any]:
 
 def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
     """Returns the signature with which a batch task is submitted: one item of its list."""
-    whole = read_signature(function, name)
-    if whole.context is not None or len(whole.names) != 1:
+    signature = read_signature(function, name)
+    if signature.context is not None or len(signature.names) != 1:
         raise TaskDefinitionError(f"the batch task {name} has the wrong parameters: {BATCH_RULE}")
     hints = typing.get_type_hints(function)
     (parameter,) = header_of(function).parameters.values()
@@ -261,9 +262,9 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
         )
     hints[parameter.name] = (*typing.get_args(items), Any)[0]
     binding = bind([parameter], hints, f"task {name}")
-    returns = (*typing.get_args(whole.returns), Any)[0] if whole.returns else None
+    returns = (*typing.get_args(signature.returns), Any)[0] if signature.returns else None
     return Signature(
-        None, binding.read, binding.check, binding.check, returns, whole.names, positional=1,
+        None, binding.read, binding.check, binding.check, returns, signature.names, positional=1,
         is_ambiguous_alone=binding.takes_object, read_all=binding.read_all,
     )  # fmt: skip
 

@@ -43,7 +43,7 @@ _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def is_ended_job(annotation: Any) -> bool:
-    """Whether the annotation is `EndedJob`, an argument that the cluster fills in."""
+    """Returns whether the annotation is `EndedJob`, an argument that the cluster fills in."""
     return EndedJob in members_of(annotation)
 
 
@@ -165,8 +165,8 @@ def _named(by_name: Bind, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
 
 
 def _times_deferred(context: Context) -> int:
-    """How often the job has been deferred, this time included. After a restore the attempt number
-    does not tell, so this process counts from the first attempt that it saw."""
+    """Returns how often the job has been deferred, this time included. After a restore the attempt
+    number does not tell, so this process counts from the first attempt that it saw."""
     times = context.attempt - context.failures
     if times < ATTEMPTS_SKIPPED_MIN:
         return times

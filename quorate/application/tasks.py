@@ -129,7 +129,8 @@ class Task(Undoable, Generic[R]):
         batch: Batch | None = None,
         runs_in: Mapping[str, Any] | None = None,
     ) -> None:
-        """`is_plain` marks a plain function without a `kind`, for which the worker chooses one."""
+        """Creates the task. `is_plain` marks a plain function without a `kind`, for which the
+        worker chooses one."""
         self.app = app
         self.function = function
         self.name = name
@@ -277,7 +278,8 @@ class Task(Undoable, Generic[R]):
         return await self._submitted(self._call(args, kwargs), outbox)
 
     async def submit_whole(self, payload: Any, options: dict[str, Any]) -> Handle[R]:
-        """Like `submit`, but takes the whole payload instead of separate arguments."""
+        """Submits a job like `submit`, but takes the whole payload instead of separate
+        arguments."""
         outbox = self._take_outbox(options)
         return await self._submitted(self.request(payload, options), outbox)
 
@@ -295,12 +297,12 @@ class Task(Undoable, Generic[R]):
         return handle.reading(self._convert())
 
     def submit_sync(self, *args: Any, **kwargs: Any) -> SyncHandle[R]:
-        """`submit` for code without an event loop."""
+        """Submits like `submit`, for code without an event loop."""
         outbox = self._take_outbox(kwargs, self.signature().names)
         return self._submitted_sync(self._call(args, kwargs), outbox)
 
     def submit_whole_sync(self, payload: Any, options: dict[str, Any]) -> SyncHandle[R]:
-        """`submit_whole` for code without an event loop."""
+        """Submits like `submit_whole`, for code without an event loop."""
         outbox = self._take_outbox(options)
         return self._submitted_sync(self.request(payload, options), outbox)
 
@@ -325,7 +327,7 @@ class Task(Undoable, Generic[R]):
     def submit_many_sync(
         self, payload_list: Iterable[Any], **options: Unpack[SubmitOptions]
     ) -> list[SyncHandle[R]]:
-        """`submit_many` for code without an event loop."""
+        """Submits like `submit_many`, for code without an event loop."""
         requests, outbox = self._many(payload_list, options)
         if outbox is not None:
             return submit_to_outbox_sync(requests, outbox)
@@ -341,7 +343,7 @@ class Task(Undoable, Generic[R]):
         return requests, task._take_outbox({})
 
     def _homogeneous(self, given: Sequence[Any]) -> Sequence[JobRequest]:
-        """The fast path: builds all requests at once. Returns () if each must be built
+        """Builds all requests at once (the fast path). Returns () if each must be built
         separately."""
         signature = self.signature()
         if signature.read_all is None or self.cache or is_computed(self.options):

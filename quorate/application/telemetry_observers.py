@@ -38,10 +38,10 @@ class Watcher(SubmissionWatcher):
         return nullcontext()
 
     def failed(self, context: Context, error_type: str, message: str, outcome: Outcome) -> None:
-        """Called when an attempt has failed outside the function, or its process has died."""
+        """Handles an attempt that has failed outside the function, or whose process has died."""
 
     def ended(self, name: str, queue: str, seconds: float, outcome: Outcome) -> None:
-        """Called when any attempt on this worker has ended."""
+        """Handles the end of any attempt on this worker."""
 
     @staticmethod
     def outcome_of(context: Context, error: BaseException | None, task: Task[Any]) -> Outcome:

@@ -73,15 +73,15 @@ class DeclaredTemplate:
                 found |= _parameters(task, self.parameters)
             if unknown := [name for name in self.parameters if name not in found]:
                 raise ValueError(f"none of the template's functions has a parameter {unknown[0]}")
-            said = TemplateContent(_first_line(self.made), found)
+            full_content = TemplateContent(_first_line(self.made), found)
             kind = "workflow" if is_flow else "job"
             if not is_flow and TRIGGERS & self.options.keys():
                 kind = "schedule"
             text = secret_reference.resolved(payloads.encode(self._definition(kind)))
-            setattr(said, kind, msgspec.json.decode(text))
-            if broken := said.RULES.broken(said):
+            setattr(full_content, kind, msgspec.json.decode(text))
+            if broken := full_content.RULES.broken(full_content):
                 raise ValueError(": ".join(filter(None, broken)))
-            return content_of(said)
+            return content_of(full_content)
         except (PayloadInvalid, TypeError, ValueError) as error:
             raise TaskDefinitionError(f"template {self.name} cannot be declared: {error}") from None
 
@@ -144,13 +144,13 @@ def _in_stable_order(value: Any) -> Any:
 # -- parameters ----------------------------------------------------------------------------------
 
 
-def _parameters(task: Task[Any], said: Mapping[str, Mapping[str, Any]]) -> dict[str, Parameter]:
+def _parameters(task: Task[Any], declared: Mapping[str, Mapping[str, Any]]) -> dict[str, Parameter]:
     """Derives the template's parameters from the function. Raises ValueError."""
     hints = typing.get_type_hints(task.function, include_extras=True)
     known = header_of(task.function).parameters
     found = {}
     for name in task.signature().names:
-        fields = {**_fields_of(hints.get(name, Any)), **said.get(name, {})}
+        fields = {**_fields_of(hints.get(name, Any)), **declared.get(name, {})}
         if "default" not in fields and known[name].default is not inspect.Parameter.empty:
             fields["default"] = _default(name, known[name].default)
         try:

@@ -283,9 +283,9 @@ class Flow:
         step_id = step_id or inner.name
         if inner is self:
             raise TaskDefinitionError(f"the workflow {self.name} cannot be a step of itself")
-        whole = Whole(self, step_id, self._joined(step_id, after, join), inner)
-        self.steps[step_id] = whole
-        return whole
+        sub_workflow = Whole(self, step_id, self._joined(step_id, after, join), inner)
+        self.steps[step_id] = sub_workflow
+        return sub_workflow
 
     def wait(
         self,
@@ -376,10 +376,12 @@ class Flow:
         request = job_request(step.task.name, UNSET, options).to_step()
         fields = {name: value for name, value in step.fields.items() if value not in (None, [])}
         wire = {**request, **fields, "id": step.id}
-        told = step.payload if step.payload is not UNSET else self._payload_for(step, payload)
-        if told is not UNSET:
+        step_payload = (
+            step.payload if step.payload is not UNSET else self._payload_for(step, payload)
+        )
+        if step_payload is not UNSET:
             waits = step.fields["after"] or step.fields["each"] is not None
-            wire["payload"] = told if waits else step.task.signature().given(told)
+            wire["payload"] = step_payload if waits else step.task.signature().given(step_payload)
         if (undo := step.undo_request()) is not None:
             wire["undo"] = undo
         return wire
@@ -394,14 +396,14 @@ class Flow:
         if not step.fields["after"]:
             return payload.of(step.task) if isinstance(payload, First) else payload
         hints = typing.get_type_hints(step.task.function)
-        told = {
+        references = {
             name: {"$outcome" if is_ended_job(hints.get(name)) else "$output": name}
             for name in names
             if name in self.steps
         }
-        if told:
+        if references:
             is_alone = len(names) == 1 and not is_ended_job(hints.get(names[0]))
-            return told[names[0]] if is_alone else told
+            return references[names[0]] if is_alone else references
         first, *others = step.fields["after"]
         if others or first.on != "success":
             return {} if signature.asks_for_nothing else UNSET
@@ -503,7 +505,7 @@ class Flow:
         timeout: Duration | None = None,
         outbox: None = None,
     ) -> SyncRun:
-        """`submit` for code without an event loop."""
+        """Submits like `submit`, for code without an event loop."""
         require_no_outbox(outbox)
         client, thread = self._app.sync_parts()
         begun = self.submit(
@@ -520,6 +522,7 @@ class Flow:
 
 
 def _is_outcome(annotation: object) -> bool:
-    """Whether the annotation is `EndedJob`. It may be a string that cannot be resolved yet."""
-    told = getattr(annotation, "__forward_arg__", annotation)
-    return annotation is EndedJob or str(told).rpartition(".")[2] == "EndedJob"
+    """Returns whether the annotation is `EndedJob`. It may be a string that cannot be resolved
+    yet."""
+    annotated = getattr(annotation, "__forward_arg__", annotation)
+    return annotation is EndedJob or str(annotated).rpartition(".")[2] == "EndedJob"

@@ -155,8 +155,8 @@ async def _save_log(file: str, since: datetime, client: Client) -> list[str]:
     with suppress(QuorateError):  # The log is available even without a leader.
         clock = await client.clock.get()
         if clock.replicated is not None and clock.now is not None:
-            moments = clock.replicated, clock.now
-            quiet = ["--quiet", *(str(round(each.timestamp() * 1000)) for each in moments)]
+            clock_times = clock.replicated, clock.now
+            quiet = ["--quiet", *(str(round(each.timestamp() * 1000)) for each in clock_times)]
     await client.backups.save_log(file, since=since)
     return quiet
 

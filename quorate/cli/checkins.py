@@ -23,10 +23,10 @@ def add(verbs: Commands) -> None:
     add_list(verbs, "checkins", COLUMNS, "list the check-ins and their states")
     add_show(verbs, "checkins", "show a check-in, including the URL that it reports to")
     add_set(verbs, "checkins", CheckinRequest)
-    tell = ask(
+    signal_parser = ask(
         verbs, "command", run_command, "print a curl command to append to the monitored command"
     )
-    tell.add_argument("name")
+    signal_parser.add_argument("name")
     add_delete(verbs, "checkins", "delete a check-in; its URL stops working")
 
 

@@ -226,7 +226,7 @@ def run(argv: Sequence[str] | None = None) -> int:
         parser = build_parser()
         args = parser.parse_args(own)
     except (UsageError, extend.ExtensionError) as error:
-        return _complain(error, 2)
+        return _print_error(error, 2)
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else 2
     args.rest = rest
@@ -248,7 +248,7 @@ def run(argv: Sequence[str] | None = None) -> int:
             return run_in_all(command, args)
         return int(command(args) or 0)
     except UsageError as error:
-        return _complain(error, 2)
+        return _print_error(error, 2)
     except BrokenPipeError:  # `quorate jobs list | head` is not a failure.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
@@ -256,10 +256,10 @@ def run(argv: Sequence[str] | None = None) -> int:
         from ..errors import QuorateError
 
         if isinstance(error, (QuorateError, OSError, ValueError)):
-            return _complain(error, 1)
+            return _print_error(error, 1)
         raise
 
 
-def _complain(error: Exception, code: int) -> int:
+def _print_error(error: Exception, code: int) -> int:
     complain(str(error).strip() or type(error).__name__)
     return code

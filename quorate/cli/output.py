@@ -146,8 +146,10 @@ def _text(value: Any) -> str:
     return str(value)
 
 
-def _cell(value: Any, is_whole: bool) -> str:
+def _cell(value: Any, is_untruncated: bool) -> str:
     if value is None:
         return "-"
     text = " ".join(_text(value).split())
-    return text if is_whole or len(text) <= CELL_CHARS_MAX else text[: CELL_CHARS_MAX - 1] + "…"
+    return (
+        text if is_untruncated or len(text) <= CELL_CHARS_MAX else text[: CELL_CHARS_MAX - 1] + "…"
+    )

@@ -142,8 +142,10 @@ def run_purge(args: Namespace) -> int:
         if not wait_for_abort(f"cancel {counted(pending, 'job')} of queue {args.name}"):
             print("nothing was changed")
             return 1
-    with progress(lambda: PURGED_IN_PART) as tell:
-        result = with_client(args, lambda client: client.queues.purged(args.name, tell=tell))
+    with progress(lambda: PURGED_IN_PART) as report_progress:
+        result = with_client(
+            args, lambda client: client.queues.purged(args.name, tell=report_progress)
+        )
     undo_hint = bulk_undo_hint(args, result.undo)
     text = f"cancelled {counted(result.cancelled, 'job')} of queue {args.name}{undo_hint}"
     print_done(args, text, {"cancelled": result.cancelled, "undo": result.undo})
@@ -159,7 +161,8 @@ async def run_tasks(client: Client, args: Namespace) -> Shown:
 
 
 def _options_text(declared: dict[str, Any]) -> str:
-    """Simple values are shown in full. `quorate tasks show` has the others."""
+    """Formats the declared options, with the values of only the simple ones. `quorate tasks show`
+    has the others."""
     return " ".join(
         name if isinstance(value, dict | list) else f"{name}={value}"
         for name, value in declared["options"].items()

@@ -42,8 +42,12 @@ def run(args: Namespace) -> int:
         return 0
     left = answer = with_client(args, lambda client: client.undo.run(args.id, dry_run=True))
     if not args.dry_run:
-        with progress(lambda: f"run `quorate undo {args.id}` again to restore the rest") as tell:
-            answer = with_client(args, lambda client: client.undo.run(args.id, tell=tell))
+        with progress(
+            lambda: f"run `quorate undo {args.id}` again to restore the rest"
+        ) as report_progress:
+            answer = with_client(
+                args, lambda client: client.undo.run(args.id, tell=report_progress)
+            )
     how = (
         "at most would be restored; this was a dry run, and nothing was changed"
         if args.dry_run

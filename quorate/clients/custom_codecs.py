@@ -99,7 +99,7 @@ def _is_text(kind: type) -> bool:
 
 
 def is_pydantic_model(annotation: Any) -> bool:
-    """True for a BaseModel subclass."""
+    """Returns whether this is a subclass of pydantic's BaseModel."""
     pydantic = sys.modules.get("pydantic")
     return (
         pydantic is not None

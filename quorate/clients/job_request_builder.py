@@ -143,7 +143,7 @@ class JobRequest(msgspec.Struct, omit_defaults=True, kw_only=True, dict=True):
         return plain
 
     def to_json(self) -> bytes:
-        """The JSON text of this request."""
+        """Returns the JSON text of this request."""
         return _encoder.encode(self)
 
     def to_step(self) -> dict[str, Any]:
@@ -159,7 +159,7 @@ class HomogeneousBatch(Sequence[JobRequest]):
     created lazily, because sending the batch rarely needs them."""
 
     def __init__(self, common: JobRequest, payload_texts: Sequence[bytes]) -> None:
-        """`common` has no payload."""
+        """Creates the batch of requests. `common` has no payload."""
         self._common = common
         self._payload_texts = payload_texts
 

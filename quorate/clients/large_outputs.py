@@ -201,7 +201,7 @@ class LargeOutputs:
 
     def _write(self, name: str, content: bytes) -> None:
         try:
-            self._ask(lambda files, root: _write_whole(files, root, name, content))
+            self._ask(lambda files, root: _write_atomically(files, root, name, content))
         except Exception as error:
             raise _store_error(
                 f"large outputs cannot be written to {self._shown}", error
@@ -366,7 +366,7 @@ def _may_refer(output: Any) -> bool:
         return True
 
 
-def _write_whole(files: Any, root: str, name: str, content: bytes) -> None:
+def _write_atomically(files: Any, root: str, name: str, content: bytes) -> None:
     """Writes a file atomically, through a temporary name on file systems. Creates no buckets."""
     from fsspec.implementations.local import LocalFileSystem
 

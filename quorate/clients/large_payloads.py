@@ -47,8 +47,8 @@ class _CachedStoreInfo(NamedTuple):
 
     def now(self) -> int:
         """Estimates the cluster's current time, in seconds."""
-        told = 0.0 if self.view.now is None else self.view.now.timestamp()
-        return int(told + time.monotonic() - self.at)
+        cluster_now = 0.0 if self.view.now is None else self.view.now.timestamp()
+        return int(cluster_now + time.monotonic() - self.at)
 
 
 class LargePayloads:
@@ -164,11 +164,11 @@ class LargePayloads:
 
     async def _put(self, value: bytes, known: _CachedStoreInfo) -> bytes:
         if len(value) > STORED_BYTES_MAX:
-            told = (
+            message = (
                 f"the payload has {len(value)} bytes, but the store takes at most "
                 f"{STORED_BYTES_MAX}"
             )
-            raise PayloadTooLarge(told)
+            raise PayloadTooLarge(message)
         write: Callable[[], bytes] = partial(
             self._outputs.put_payload, known.now(), value, known.view.mark
         )

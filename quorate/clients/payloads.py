@@ -172,7 +172,7 @@ def plain_decoder_for(annotation: Any, owner: str) -> Decoder:
 
 
 def is_readable(annotation: Any) -> bool:
-    """Whether values of that type can be read from JSON."""
+    """Returns whether values of that type can be read from JSON."""
     with suppress(TaskDefinitionError):
         return plain_decoder_for(annotation, "") is not None
     return False
@@ -195,7 +195,8 @@ def takes_object(decode: Decoder) -> bool:
 
 
 def converter_for(annotation: Any) -> Callable[[Any], Any]:
-    """A function from parsed JSON to a value of `annotation`; it raises ValueError."""
+    """Returns a function that converts parsed JSON to a value of `annotation`, or raises
+    ValueError."""
     if is_common(annotation):
         return partial(msgspec.convert, type=annotation, str_keys=True, dec_hook=from_plain)
     decode = plain_decoder_for(annotation, "")

@@ -134,7 +134,7 @@ def _triggers(values: Sequence[Trigger]) -> list[dict[str, Any]]:
     return [trigger_fields(value) for value in values]
 
 
-def _moments(values: Sequence[Moment] | Moment) -> list[str]:
+def _timestamps(values: Sequence[Moment] | Moment) -> list[str]:
     several = [values] if isinstance(values, (str, datetime)) else values
     return [to_rfc3339(value) for value in several]
 
@@ -167,9 +167,9 @@ def _range(value: Any) -> dict[str, Any]:
 def _range_of_text(text: str) -> dict[str, Any]:
     """Parses `22:00-06:00`, `mon,fri@22:00-06:00` (the days on which the window opens), or `<RFC
     3339>/<RFC 3339>`."""
-    moments = re.split(BETWEEN, text, maxsplit=1)
-    if len(moments) == 2:
-        return {"from": moments[0], "to": moments[1]}
+    timestamps = re.split(BETWEEN, text, maxsplit=1)
+    if len(timestamps) == 2:
+        return {"from": timestamps[0], "to": timestamps[1]}
     days, _, hours = text.rpartition("@")
     start, dash, end = (part.strip() for part in hours.partition("-"))
     if not (start and dash and end):
@@ -196,7 +196,7 @@ _RENAMED = {
 _CONVERTED: dict[str, Callable[[Any], Any]] = {
     "every": to_seconds,
     "anchor": to_rfc3339,
-    "at": _moments,
+    "at": _timestamps,
     "any_of": _triggers,
     "except_": _triggers,
     "calendars": _texts,

@@ -389,7 +389,7 @@ class SyncHandle(Generic[R]):
     @overload
     def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any: ...
     def state(self, name: str, returns: Any = Any, *, wait: Duration | None = 0) -> Any:
-        """The latest value that the function has published; see `Handle.state`."""
+        """Returns the latest value that the function has published; see `Handle.state`."""
         return self._thread.call(self._handle.state(name, returns, wait=wait))
 
     def cancel(self) -> JobView:

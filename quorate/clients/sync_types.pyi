@@ -427,7 +427,7 @@ class SyncMessages:
         """Waits for the reply to a message that was sent with `expects_reply`."""
         ...
     def state(self, of: Address, name: str, returns: Any=..., *, wait: Duration | None=0) -> Any:
-        """The latest value that the function has published under this name. It needs no worker. Returns None if there is no value after `wait`, or if the job has ended without one. With `wait=None` there is no time limit."""
+        """Returns the latest value that the function has published under this name. It needs no worker. Returns None if there is no value after `wait`, or if the job has ended without one. With `wait=None` there is no time limit."""
         ...
     def published(self, of: Address, name: str, *, wait: Duration | None=0) -> StateView:
         """Returns a published value with its publication time, which is None if there is no value."""
@@ -436,10 +436,10 @@ class SyncMessages:
         """Returns whether the job accepts messages, how many are unread, and its published state."""
         ...
     def iterate(self, of: Address, *, status: Literal['unread', 'received'] | None=None) -> Iterator[MessageView]:
-        """The messages in the mailbox of a job, oldest first."""
+        """Yields the messages in the mailbox of a job, oldest first."""
         ...
     def undelivered(self) -> Iterator[MessageView]:
-        """The messages whose jobs have ended without receiving them, oldest first."""
+        """Yields the messages whose jobs have ended without receiving them, oldest first."""
         ...
 
 class SyncQuestions:

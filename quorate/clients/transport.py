@@ -153,8 +153,8 @@ class Transport:
         on_trouble: Callable[[str], None] | None = None,
         credentials: Credentials | None = None,
     ) -> None:
-        """`consistency` is the default for GET requests. `on_trouble` is called with the reason for
-        each retry."""
+        """Creates the transport. `consistency` is the default for GET requests. `on_trouble` is
+        called with the reason for each retry."""
         self.credentials = credentials or Credentials()
         self._addresses = Addresses(node_list(nodes))
         self.nodes = self._addresses.nodes
@@ -414,7 +414,7 @@ class Transport:
             self._node = self._addresses.in_turn(now)[0]
 
     def _follow(self, leader: str | None) -> None:
-        """The next request goes to the leader, if it can be reached under that address."""
+        """Directs the next request to the leader, if it can be reached at that address."""
         if leader is not None and self._addresses.may_follow(leader, time.monotonic()):
             self._node = leader
 
@@ -461,7 +461,7 @@ def _held_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> f
 
 
 def _with_head(body: bytes) -> tuple[bytes, dict[str, str]]:
-    """The body as it is sent, and the headers that describe it. Raises PayloadInvalid."""
+    """Returns the body as it is sent, and the headers that describe it. Raises PayloadInvalid."""
     head = {"Content-Type": "application/json"}
     if body.find(secret_reference.MARKER_BYTES) < 0:
         return body, head
@@ -513,7 +513,7 @@ def _pause_seconds(tries: int, nodes: int, asked: float | None) -> float:
 
 
 def _new_key(path: str, call_seconds: float) -> dict[str, str]:
-    """The headers that make a POST idempotent. They are the same for every try."""
+    """Returns the headers that make a POST idempotent. They are the same for every try."""
     key = os.urandom(16).hex()
     if path not in SUBMISSIONS:
         return {"Idempotency-Key": key}

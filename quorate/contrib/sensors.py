@@ -89,7 +89,7 @@ class Sensor(Generic[T]):
         return self._result(found, *times)
 
     def wait_sync(self, *, timeout: Duration, every: Duration = 60) -> T:
-        """`wait` for a plain function."""
+        """Waits like `wait`, in a plain function."""
         times = _seconds(timeout, every)
         try:
             found = self._check_sync()

@@ -41,7 +41,7 @@ def _late(module: str, name: str) -> Callable[..., Any]:
 
 
 def _hook(name: str) -> Callable[..., Any]:
-    """Like `_late`, for an executor of the engines extension."""
+    """Does what `_late` does, for an executor of the engines extension."""
 
     def make(*args: Any, **options: Any) -> Any:
         return extend.hook(name)(*args, **options)

@@ -61,8 +61,8 @@ class AsyncFunction(Executor):
 
 
 def _takes_value(function: Callable[..., Any]) -> bool:
-    """Whether the argument can be passed by position, which is twice as fast. A wrapper may accept
-    only keywords."""
+    """Returns whether the argument can be passed by position, which is twice as fast. A wrapper may
+    accept only keywords."""
     return (
         isinstance(function, FunctionType)
         and iscoroutinefunction(function)

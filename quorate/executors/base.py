@@ -106,7 +106,7 @@ class Tools:
         self.fork_server: ForkServer | None = None  # without it, each process is a new interpreter
         self.lend: Callable[[int], None] = lambda count: None  # frees or reclaims slots
         # Receives an attempt's key, its seconds without a slot, and its total seconds.
-        self.slotless: Callable[[tuple[int, int], float, float], None] = lambda *said: None
+        self.slotless: Callable[[tuple[int, int], float, float], None] = lambda *args: None
         self.on_leaving: list[Callable[[], None]] = []
         self.is_leaving = False
         self._threads: JobThreads | None = None
@@ -178,7 +178,7 @@ class Tools:
         return self._outgoing
 
     def reaches(self, kind: str) -> bool:
-        """Whether this worker can run functions of this kind."""
+        """Returns whether this worker can run functions of this kind."""
         return reached(self.containers, self.engines).get(kind, True)
 
     def container_engine(self) -> Any:

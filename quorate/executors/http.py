@@ -82,7 +82,7 @@ class HttpPayload(msgspec.Struct, forbid_unknown_fields=True):
             raise ValueError("the request has two bodies: give json or body, not both")
 
     def expects(self, status: int) -> bool:
-        """True when `status` means success."""
+        """Returns whether `status` means success."""
         if self.expect_status is None:
             return 200 <= status < 300
         if isinstance(self.expect_status, int):

@@ -349,12 +349,13 @@ def _apps(names: Mapping[str, Any]) -> dict[Scheduler, None]:
 
 
 def serve(link: socket.socket) -> None:
-    """The entry point of a process that the fork server has forked."""
+    """Runs a process that the fork server has forked. This is its entry point."""
     Process(link).serve()
 
 
 def main() -> None:
-    """The entry point of a new interpreter. Its only argument is the socket's descriptor."""
+    """Runs a child in a new interpreter. This is its entry point. Its only argument is the socket's
+    descriptor."""
     # The worker may exit, or give up on the job, while a message is being sent.
     with socket.socket(fileno=int(sys.argv[1])) as own_end, suppress(ConnectionError):
         Process(own_end).serve()

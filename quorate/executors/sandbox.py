@@ -138,7 +138,7 @@ def landlock_version() -> int:
 
 
 def knows_system_calls() -> bool:
-    """Whether a seccomp filter can be built for this machine."""
+    """Returns whether a seccomp filter can be built for this machine."""
     return os.uname().machine in SYSTEM_CALLS and sys.maxsize > 1 << 32
 
 
@@ -196,7 +196,7 @@ def _mount_shared_memory(libc: ctypes.CDLL) -> bool:
 
 
 def is_within(path: str, folder: str) -> bool:
-    """Whether `path` is this folder or lies below it."""
+    """Returns whether `path` is this folder or lies below it."""
     return path == folder or path.startswith(folder.rstrip("/") + "/")
 
 

@@ -45,7 +45,7 @@ __all__ = ["ContextStub", "NotDurable", "Stuck", "SubmittedJob", "SubmittedJobs"
 R = TypeVar("R")
 _PORTS = range(16_000, 32_000)  # Below the ephemeral ports of outgoing connections.
 _PORTS_EACH = 250  # Per process, so that parallel test processes rarely share a port.
-_turns = itertools.count(random.SystemRandom().randrange(_PORTS_EACH))
+_port_counter = itertools.count(random.SystemRandom().randrange(_PORTS_EACH))
 
 
 Given = Mapping[Any, Any]  # Keyed by step name or question. `Name` would reject a dict[str, ...].
@@ -193,7 +193,7 @@ def free_port() -> int:
     is used, and other callers of this function are unlikely to get it."""
     first = _PORTS.start + os.getpid() * _PORTS_EACH % len(_PORTS)
     for _ in range(_PORTS_EACH):
-        port = first + next(_turns) % _PORTS_EACH
+        port = first + next(_port_counter) % _PORTS_EACH
         with socket.socket() as probe, suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port

@@ -86,7 +86,7 @@ class Interruptions:
         self._task = task
         self._raw = raw
         self._stub = stub
-        self._whole = script
+        self._reference_script = script
         self._ended: list[StepView] = []
         self._expected = Outcome("")
 
@@ -95,7 +95,7 @@ class Interruptions:
         mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SavedStore()
         store.mailbox = mailbox
-        self._stub.recorder.script = self._whole
+        self._stub.recorder.script = self._reference_script
         for event in events:
             store.send(*event)
         store.snapshots = [Snapshot(b"", store.copy())]
@@ -139,7 +139,7 @@ class Interruptions:
         )
         recorder = stub.recorder
         recorder.store, recorder.stays_seconds_max = store, STAY_SECONDS
-        recorder.script = Replay(self._whole, self._ended, len(store.ended))
+        recorder.script = Replay(self._reference_script, self._ended, len(store.ended))
         return stub
 
     async def _interrupt(self, snapshot: Snapshot) -> None:
@@ -171,14 +171,14 @@ class Interruptions:
         """Describes how the replay differed from the uninterrupted run, or returns an empty
         string."""
         assert again is not None
-        whole = self._whole.asked
+        expected_steps = self._reference_script.asked
         for key, asked in again.asked.items():
-            if key not in whole:
+            if key not in expected_steps:
                 return (
                     f"the replay reaches {names.shown(key)!r} ({asked.place}), which the "
                     "first run did not"
                 )
-            for before, now in zip(whole[key].what, asked.what, strict=False):
+            for before, now in zip(expected_steps[key].what, asked.what, strict=False):
                 if None not in (before, now) and before != now:
                     return (
                         f"{names.shown(key)!r} ({asked.place}) gets {_shown(now)} in the "
@@ -192,7 +192,7 @@ class Interruptions:
         return ""
 
     def _described(self, key: bytes) -> str:
-        asked = self._whole.asked.get(key)
+        asked = self._reference_script.asked.get(key)
         return repr(names.shown(key)) + (f" ({asked.place})" if asked and asked.place else "")
 
     async def _suspend_at_waits(self, store: SavedStore) -> None:
@@ -221,19 +221,19 @@ def _spread(snapshots: Sequence[Snapshot]) -> Sequence[Snapshot]:
 
 
 def _shown(text: bytes | None) -> str:
-    told = (text or b"").decode()
-    return told if len(told) <= SHOWN_CHARS else f"{told[:SHOWN_CHARS]}..."
+    decoded = (text or b"").decode()
+    return decoded if len(decoded) <= SHOWN_CHARS else f"{decoded[:SHOWN_CHARS]}..."
 
 
 def _explained(name: str, when: str, difference: str, sources: dict[str, str]) -> str:
-    told = f"{name} behaves differently {when}: {difference}. "
+    message = f"{name} behaves differently {when}: {difference}. "
     if sources:
         asks = ", ".join(f"{place} calls {what}" for place, what in sources.items())
         return (
-            f"{told}Code between steps runs again in every attempt, and {asks}: move that "
+            f"{message}Code between steps runs again in every attempt, and {asks}: move that "
             "into a step"
         )
     return (
-        f"{told}Code between steps runs again in every attempt, so it must not depend on "
+        f"{message}Code between steps runs again in every attempt, so it must not depend on "
         "the clock, on random numbers or on the side effects of steps"
     )

@@ -68,8 +68,8 @@ class Exited(Exception):
 
 
 def ends_test(error: BaseException) -> bool:
-    """Whether an exception is meant for the test and not for the job: Ctrl-C, the cancellation of
-    the caller, or `pytest.fail` and its relatives."""
+    """Returns whether an exception is meant for the test and not for the job: Ctrl-C, the
+    cancellation of the caller, or `pytest.fail` and its relatives."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(ends_test, error.exceptions))
     if isinstance(error, asyncio.CancelledError):

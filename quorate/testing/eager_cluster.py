@@ -102,7 +102,7 @@ class SubmittedJob(msgspec.Struct, kw_only=True):
     error_message: str | None = None
 
     def view(self) -> dict[str, Any]:
-        """These fields under the names that the API uses."""
+        """Returns these fields under the names that the API uses."""
         fields = {name: getattr(self, name) for name in self.__struct_fields__}
         key = self.options.get("unique_key")
         queue = self.options.get("queue", "default")
@@ -119,8 +119,9 @@ class SubmittedJobs(list[SubmittedJob]):
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Inside the block, no job starts and no delay is skipped, as if all workers were busy. At
-        its end the waiting jobs run, in the order that a node would choose."""
+        """Holds back all jobs. Inside the block, no job starts and no delay is skipped, as if all
+        workers were busy. At its end the waiting jobs run, in the order that a node would
+        choose."""
         self.holds += 1
         try:
             yield
@@ -153,7 +154,7 @@ class InlineLoop:
     call = run
 
     def stop(self) -> None:
-        """There is no thread to stop."""
+        """Does nothing, because there is no thread to stop."""
 
 
 class DirectSubmitter:
@@ -254,8 +255,8 @@ class FakeCluster:
     # -- the client ------------------------------------------------------------------------------
 
     def _submit_request(self, request: JobRequest) -> Coroutine[Any, Any, Handle[Any]]:
-        """A caller without an event loop runs the job here, outside of any loop, because the
-        database transaction of its test is bound to its thread and context."""
+        """Submits a job. A caller without an event loop runs the job here, outside of any loop,
+        because the database transaction of its test is bound to its thread and context."""
         _note_submissions([request])
         submitting = Client.submit_request(self.client, request)
         if has_loop():
@@ -427,7 +428,7 @@ class FakeCluster:
         return f"its job {self._obstacle(job)}" if job else step.get("reason") or "for its items"
 
     def _obstacle(self, job: SubmittedJob) -> str:
-        """Why a job does not end, as the rest of a sentence about it."""
+        """Returns why a job does not end, as the rest of a sentence about it."""
         run = self._runs.get(int(job.id))
         if run is not None and run.is_away:
             return (
@@ -457,8 +458,9 @@ class FakeCluster:
     async def _take_lock(
         self, name: str, body: bytes, send: Callable[[bytes], Response]
     ) -> Response:
-        """A blocking `with app.lock()` has no thread here that could renew the lock, so a lock
-        lasts as long as a node allows. Waiting for a lock is done by polling."""
+        """Handles a request to acquire a lock. A blocking `with app.lock()` has no thread here that
+        could renew the lock, so a lock lasts as long as a node allows. Waiting for a lock is done
+        by polling."""
         asked = msgspec.json.decode(body)
         wait_seconds = asked.pop("wait_seconds", 0)
         if 0 < asked.get("ttl_seconds", 1) <= TTL_SECONDS_MAX:
@@ -496,8 +498,9 @@ class FakeCluster:
     def _allow_for_skipped_delay(
         self, job_id: int, method: str, rest: list[str], response: Response
     ) -> Response:
-        """On a real node a delayed job would still be pending. Cancelling it therefore succeeds,
-        with a warning, and other refusals say why the job has ended."""
+        """Adjusts a refusal for a job whose delay was skipped. On a real node a delayed job would
+        still be pending. Cancelling it therefore succeeds, with a warning, and other refusals say
+        why the job has ended."""
         if job_id not in self._ran_early or self._known[job_id].status not in FINISHED:
             return response
         if response.status == 409 and rest == ["cancel"] and job_id not in self._cancelled_late:
@@ -612,10 +615,10 @@ class FakeCluster:
             await self._attempt(job)
 
     def _first_id(self) -> int:
-        """Inside a job, only jobs that are newer than its attempt run, unless the job waits for
-        another one. Otherwise a batch of jobs that each submit a job would run inside each other,
-        and overflow the stack. For the same reason, the innermost job of a long chain runs no job
-        at all: its successor runs when it has ended."""
+        """Returns the lowest job id that may run now. Inside a job, only jobs that are newer than
+        its attempt run, unless the job waits for another one. Otherwise a batch of jobs that each
+        submit a job would run inside each other, and overflow the stack. For the same reason, the
+        innermost job of a long chain runs no job at all: its successor runs when it has ended."""
         if len(_INSIDE.get()) >= NESTED_MAX:
             return sys.maxsize
         return max((self._active.get(run, 0) for run in _INSIDE.get()), default=0)
@@ -628,7 +631,8 @@ class FakeCluster:
             return job
 
     def _next(self, first_id: int, skips: bool) -> Assignment | None:
-        """The next job with this id or a higher one. If none is ready, a delay is skipped."""
+        """Returns the next job with this id or a higher one. If none is ready, a delay is
+        skipped."""
         node, tried = self._node, set[int]()
         for job in self._backlog:
             if job.job_id >= first_id:
@@ -732,7 +736,7 @@ class FakeCluster:
         return output if asked.task is None else asked.task._convert()(output)
 
     def _inheriting(self, caller: Run, request: JobRequest) -> JobRequest:
-        """The request with the metadata and keys that a real node would add."""
+        """Returns the request with the metadata and keys that a real node would add."""
         from ..application.durable.child_calls import INHERITED
 
         view = self._get("jobs", str(caller.assignment.job_id)).json()
@@ -788,7 +792,7 @@ def _require_supported(method: str, path: str, parts: list[str], body: bytes) ->
 def _requests_by_id(
     method: str, parts: list[str], body: bytes, response: Response
 ) -> dict[int, dict[str, Any]]:
-    """The options of each job or workflow that a request has submitted."""
+    """Returns the options of each job or workflow that a request has submitted."""
     if method != "POST" or response.status >= 400:
         return {}
     if parts == ["workflows"]:
@@ -822,7 +826,7 @@ def _finish(work: Coroutine[Any, Any, None]) -> None:
 
 
 async def _deferred(work: Coroutine[Any, Any, T]) -> T:
-    """The requests of `work` run no jobs."""
+    """Awaits `work` without letting its requests run jobs."""
     token = _DEFERRED.set(True)
     try:
         return await work

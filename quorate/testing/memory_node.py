@@ -148,7 +148,7 @@ class Connection(asyncio.Transport):
         return self.closed.is_set()
 
     def pause_reading(self) -> None:
-        """The whole request has already been delivered."""
+        """Does nothing, because the whole request has already been delivered."""
 
     resume_reading = pause_reading
 
@@ -175,9 +175,10 @@ class Inbox:
     send_stop = send_cancel
 
     def _ignore(self, *message: object) -> None:
-        """These workers have no connection, and their durable functions wait in memory."""
+        """Does nothing. These workers have no connection, and their durable functions wait in
+        memory."""
 
-    send_woken = send_drain = heard = close_moved = _ignore
+    send_woken = send_drain = note_activity = close_moved = _ignore
 
 
 class MemoryNode(Node):
@@ -285,14 +286,14 @@ class MemoryNode(Node):
         return found
 
     def workflow(self, workflow_id: int) -> tuple[str, str] | None:
-        """The name and status of a workflow."""
+        """Returns the name and status of a workflow."""
         view = workflow_views.workflow(self.state, workflow_id)
         return None if view is None else (view.name, view.status)
 
     # -- workers ---------------------------------------------------------------------------------
 
     async def offer(self, tasks: tuple[str, ...]) -> None:
-        """From now on the workers take jobs of these tasks, from every queue."""
+        """Lets the workers take jobs of these tasks from every queue."""
         self._tasks = tasks
         for worker_id, spec in [*self._workers.items()]:
             await self._register(spec.labels, worker_id)
@@ -337,7 +338,7 @@ class MemoryNode(Node):
         self.registry.grant(worker_id, -1)
 
     def _holder(self, job: Assignment) -> int:
-        """The worker that has this attempt, also after its job was cancelled."""
+        """Returns the worker that has this attempt, also after its job was cancelled."""
         return next((each for each in self._workers if job.job_id in self.registry.held(each)), 0)
 
     async def complete(self, job: Assignment, output: bytes, log: str | None) -> None:
@@ -376,9 +377,9 @@ class MemoryNode(Node):
         await self._tick()
 
     def next_timer_ms(self) -> int | None:
-        """When a timer of the state is due, or a rate limit lets the next job start."""
-        moments = (self.state.timers.wheel.next_due_ms(), self.ready_queues.opens_ms)
-        return min(filter(None, moments), default=None)
+        """Returns when a timer of the state is due, or a rate limit lets the next job start."""
+        due_times = (self.state.timers.wheel.next_due_ms(), self.ready_queues.opens_ms)
+        return min(filter(None, due_times), default=None)
 
     def delayed(self, job_ids: Iterable[int]) -> list[int]:
         """Returns the jobs among these whose delay or retry backoff ends first."""
@@ -468,7 +469,7 @@ class MemoryLoop(asyncio.BaseEventLoop):
         return future
 
     def _process_events(self, events: list[Any]) -> None:
-        """There is no I/O."""
+        """Does nothing, because there is no I/O."""
 
     def _write_to_self(self) -> None:
-        """The loop never sleeps, so it needs no waking."""
+        """Does nothing, because the loop never sleeps and needs no waking."""

@@ -65,7 +65,7 @@ class MemoryStore(Store):
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
         self.mailbox: Mailbox = MemoryMailbox()
-        self._heard: dict[str, int] = {}
+        self._positions: dict[str, int] = {}
         self._unclaimed: set[int] = set()  # The numbers of events that were given back.
         self._skipped = 0.0
         self._due: dict[int, float] = {}  # When each sleep, wait and retry delay ends, by number.
@@ -78,7 +78,7 @@ class MemoryStore(Store):
         return asyncio.get_running_loop().time() + self._skipped
 
     def now(self) -> datetime:
-        """The real time of day, plus all the time that was skipped."""
+        """Returns the real time of day, plus all the time that was skipped."""
         return datetime.now(UTC) + timedelta(seconds=self._skipped)
 
     def jump(self, seconds: float) -> None:
@@ -129,7 +129,7 @@ class MemoryStore(Store):
     @property
     def unread(self) -> list[Sent]:
         """Events that the function has not waited for."""
-        return [each for each in self.sent if each.number > self._heard.get(each.name, 0)]
+        return [each for each in self.sent if each.number > self._positions.get(each.name, 0)]
 
     def _notify(self) -> None:
         for listener in self._listeners:
@@ -152,7 +152,7 @@ class MemoryStore(Store):
         ]
         return StepsAnswer(
             [*ended, *waiting],
-            created_at=_moment(0),
+            created_at=_to_datetime(0),
             restarts=self.restarts,
             holds=self.holds,
             logged=self.logged,
@@ -162,7 +162,9 @@ class MemoryStore(Store):
         due = self._due.get(item.number, 0.0)
         left = due - self.time()
         if left <= 0:
-            return replace(item, ended_at=_moment(due)) if due and item.kind == "sleep" else item
+            return (
+                replace(item, ended_at=_to_datetime(due)) if due and item.kind == "sleep" else item
+            )
         status = "waiting" if item.kind == "sleep" else item.status
         return replace(item, status=status, ended_at=None, due_seconds=left)
 
@@ -207,7 +209,8 @@ class MemoryStore(Store):
         return MoveAnswer()
 
     def take_unclaimed(self) -> list[StepView]:
-        """The events that only cancelled waits have got, as the first records of the next round."""
+        """Returns the events that only cancelled waits have got, as the first records of the next
+        round."""
         numbers, self._unclaimed = sorted(self._unclaimed), set()
         return [
             replace(self.ended[old - 1], name=[UNCLAIMED_EVENT, new], number=new, began=0)
@@ -248,9 +251,11 @@ class MemoryStore(Store):
                 self._end(wait, "completed", message.payload, message.topic)
                 self.ended[-1] = replace(self.ended[-1], message_id=message.id)
             return message is not None
-        found = [e for e in self.sent if e.name in asked and e.number > self._heard.get(e.name, 0)]
+        found = [
+            e for e in self.sent if e.name in asked and e.number > self._positions.get(e.name, 0)
+        ]
         if found:
-            self._heard[found[0].name] = found[0].number
+            self._positions[found[0].name] = found[0].number
             self._end(wait, "completed", found[0].payload, found[0].name)
         return bool(found)
 
@@ -269,7 +274,7 @@ class MemoryStore(Store):
         self.ended.append(
             StepView(
                 msgspec.json.decode(name), kind, status, number, began, value, event or None,
-                ended_at=_moment(self.time()), by=by or None,
+                ended_at=_to_datetime(self.time()), by=by or None,
             )
         )  # fmt: skip
         return number
@@ -279,5 +284,5 @@ def _is_missed(item: StepView) -> bool:
     return item.status == "missed"
 
 
-def _moment(seconds: float) -> datetime:
+def _to_datetime(seconds: float) -> datetime:
     return datetime.fromtimestamp(seconds, UTC)

@@ -129,7 +129,7 @@ class Replay(Script):
     def __init__(self, whole: Script, ended: Iterable[StepView], saved: int) -> None:
         super().__init__({}, {})
         self._answers = whole._answers
-        self._whole = whole
+        self._reference_script = whole
         self._ended = {
             names.read(item.name): item
             for item in ended
@@ -139,7 +139,7 @@ class Replay(Script):
         self._replay_queue = ReplayQueue(self._ended)
 
     def _place(self, key: bytes) -> str:
-        before = self._whole.asked.get(key)
+        before = self._reference_script.asked.get(key)
         return calling_place() if before is None else before.place
 
     def check(self, key: bytes, returns: Any) -> None:
@@ -152,12 +152,12 @@ class Replay(Script):
         async def give() -> Any:
             found = self._ended.pop(key, None)
             if found is None:
-                if key not in self._whole.asked:
+                if key not in self._reference_script.asked:
                     raise Diverged
                 return await asyncio.Future()  # The step was cancelled in the uninterrupted run.
             await self._replay_queue.turn(found.number)
             if found.status == "failed":
-                raise self._whole.raised[key]
+                raise self._reference_script.raised[key]
             return found.result
 
         return give

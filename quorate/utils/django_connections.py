@@ -12,7 +12,7 @@ from typing import Any
 
 
 def are_used() -> bool:
-    """Whether the application has set up Django, and may have a database."""
+    """Returns whether the application has set up Django, and may have a database."""
     django = sys.modules.get("django.conf")
     return django is not None and "django.db" in sys.modules and django.settings.configured
 

@@ -44,7 +44,7 @@ Secret = Annotated[
 ]  # fmt: skip
 
 
-def _misfit(request: Any) -> Broken | None:
+def _check_kind_fields(request: Any) -> Broken | None:
     needed, allowed = FIELDS[request.kind]
     for field in ("url", "secret", "sender", "receivers"):
         is_given = getattr(request, field) is not None
@@ -71,7 +71,7 @@ class ChannelRequest(Request):
     back."""
 
     RULES = Rules(
-        Rule(_misfit, lambda _: {"anyOf": [_of_kind(kind) for kind in FIELDS]}),
+        Rule(_check_kind_fields, lambda _: {"anyOf": [_of_kind(kind) for kind in FIELDS]}),
     )
 
     kind: Kind

@@ -88,11 +88,11 @@ DelayMax = Annotated[
 def _conflict_with_dependencies(request: Any) -> Broken | None:
     if request.on_conflict in ("reject", "return", "replace", "cache") or not request.depends_on:
         return None
-    told = (
+    message = (
         f"with on_conflict {request.on_conflict} a job waits for the job before it, so it "
         "cannot have depends_on"
     )
-    return "/depends_on", told
+    return "/depends_on", message
 
 
 class JobRequest(Request, gc=False):

@@ -64,7 +64,7 @@ class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
 
     @classmethod
     def read(cls, fields: Mapping[str, str]) -> LogicalTime:
-        """The inverse of `request`."""
+        """Reads a logical time. This is the inverse of `request`."""
         nominal_ms, start_ms = (
             round(datetime.fromisoformat(fields[name]).timestamp() * 1000) if name in fields else 0
             for name in ("nominal_at", "interval_start")

@@ -33,15 +33,15 @@ def content_of(request: TemplateContent) -> bytes:
             _without_defaults(step, StepRequest) if isinstance(step, dict) else step
             for step in steps
         ]
-    said = TemplateContent(request.description, request.parameters, **{kind: shorter})
-    return msgspec.json.encode(said, order="deterministic")
+    full_content = TemplateContent(request.description, request.parameters, **{kind: shorter})
+    return msgspec.json.encode(full_content, order="deterministic")
 
 
-def _without_defaults(said: dict[str, Any], request: type[Struct]) -> dict[str, Any]:
+def _without_defaults(fields: dict[str, Any], request: type[Struct]) -> dict[str, Any]:
     usual = _defaults(request)
     return {
         name: value
-        for name, value in said.items()
+        for name, value in fields.items()
         if not (name in usual and type(value) is type(usual[name]) and value == usual[name])
     }
 

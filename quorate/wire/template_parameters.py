@@ -75,8 +75,8 @@ class Parameter(Request):
         """Returns an error if the default or the example violates the parameter's constraints."""
         for name in ("default", "example"):
             value = getattr(self, name)
-            if value is not UNSET and value is not None and (told := self.refusal(value)):
-                return f"/{name}", told
+            if value is not UNSET and value is not None and (reason := self.refusal(value)):
+                return f"/{name}", reason
         return None
 
     def refusal(self, value: Any) -> str:
@@ -85,7 +85,7 @@ class Parameter(Request):
             isinstance(value, bool) and self.type in ("integer", "number")
         ):
             return f"this must be {_called(self.type)}"
-        if self.type in ("date", "time") and not _is_moment(str(value), self.type):
+        if self.type in ("date", "time") and not _is_date_or_time(str(value), self.type):
             return f"this must be {_called(self.type)}"
         if self.choices is not None and value not in self.choices:
             return f"{NO_CHOICE} {', '.join(map(_short, self.choices[:20]))}"
@@ -93,8 +93,8 @@ class Parameter(Request):
             return _bounds(value, self.minimum, self.maximum, "this must be {}")
         if isinstance(value, str | list):
             what = "characters" if isinstance(value, str) else "items"
-            told = f"this must have {{}} {what}"
-            return _bounds(len(value), self.min_length, self.max_length, told)
+            message_format = f"this must have {{}} {what}"
+            return _bounds(len(value), self.min_length, self.max_length, message_format)
         return ""
 
     def sample(self) -> Any:
@@ -112,11 +112,11 @@ class Parameter(Request):
 
 
 def _called(kind: str) -> str:
-    told = {"date": "a date like 2030-01-31", "time": "a time like 2030-01-31T10:00:00Z"}
-    return told.get(kind) or f"{'an' if kind[0] in 'aio' else 'a'} {kind}"
+    descriptions = {"date": "a date like 2030-01-31", "time": "a time like 2030-01-31T10:00:00Z"}
+    return descriptions.get(kind) or f"{'an' if kind[0] in 'aio' else 'a'} {kind}"
 
 
-def _is_moment(text: str, kind: str) -> bool:
+def _is_date_or_time(text: str, kind: str) -> bool:
     try:
         if kind == "date":
             return date.fromisoformat(text).isoformat() == text
@@ -125,11 +125,11 @@ def _is_moment(text: str, kind: str) -> bool:
         return False
 
 
-def _bounds(value: float, least: float | None, most: float | None, told: str) -> str:
+def _bounds(value: float, least: float | None, most: float | None, message_format: str) -> str:
     if least is not None and value < least:
-        return told.format(f"at least {least:g}")
+        return message_format.format(f"at least {least:g}")
     if most is not None and value > most:
-        return told.format(f"at most {most:g}")
+        return message_format.format(f"at most {most:g}")
     return ""
 
 
@@ -156,8 +156,8 @@ def values_of(parameters: Mapping[str, Parameter], given: Mapping[str, Any]) -> 
         if value is UNSET:
             raise Unfit(name, f"this parameter is required: give {_called(parameter.type)}")
         is_left_out = value is None and parameter.default is None
-        if not is_left_out and (told := parameter.refusal(value)):
-            raise Unfit(name, told)
+        if not is_left_out and (reason := parameter.refusal(value)):
+            raise Unfit(name, reason)
         values[name] = value
     return values
 
@@ -170,7 +170,7 @@ class Place(NamedTuple):
 
 
 def places(tree: Any) -> list[Place]:
-    """All placeholders in a tree."""
+    """Returns all placeholders in a tree."""
     found: list[Place] = []
     _collect(tree, [], found)
     return found
@@ -188,7 +188,7 @@ def _collect(tree: Any, path: list[str | int], found: list[Place]) -> None:
 
 
 def _children(tree: Any) -> Iterable[tuple[str | int, Any]]:
-    """The items of a list or object with their positions or names. A literal has none."""
+    """Returns the items of a list or object with their positions or names. A literal has none."""
     if isinstance(tree, list):
         return enumerate(tree)
     if isinstance(tree, dict) and not (len(tree) == 1 and VALUE in tree):
@@ -207,7 +207,8 @@ def in_text(tree: Any) -> tuple[str | int, ...] | None:
 
 
 def is_deeper(tree: Any, most: int) -> bool:
-    """Whether lists and objects are nested more than `most` levels deep. It does not recurse."""
+    """Returns whether lists and objects are nested more than `most` levels deep. It does not
+    recurse."""
     level = [tree]
     for _ in range(most):
         level = [
@@ -222,7 +223,7 @@ def is_deeper(tree: Any, most: int) -> bool:
 
 
 def filled(tree: Any, values: Mapping[str, Any]) -> Any:
-    """The tree with values in place of the placeholders."""
+    """Returns the tree with values in place of the placeholders."""
     if isinstance(tree, list):
         return [filled(inner, values) for inner in tree]
     if isinstance(tree, dict):

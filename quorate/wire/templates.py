@@ -58,15 +58,15 @@ IfVersion = Annotated[
 
 
 def tag_fault(tag: str) -> str:
-    """Why a text cannot be the tag of a version; empty if it can."""
+    """Returns why a text cannot be the tag of a version, or an empty string if it can."""
     if tag.isascii() and tag.isdecimal():
         return "a tag cannot be a number, because a number means that version: choose a name"
     return "" if is_label(tag) else "write printable characters without blanks at the ends"
 
 
 def is_far_too_large(request: Any) -> bool:
-    """Whether a template is refused for its size without being inspected. The margin allows for
-    fields with default values, which are not stored."""
+    """Returns whether a template is refused for its size without being inspected. The margin allows
+    for fields with default values, which are not stored."""
     definition = getattr(request, kind_of(request))
     return len(json.encode((request.parameters, definition))) > 4 * CONTENT_BYTES_MAX
 
@@ -78,8 +78,8 @@ def _is_sound(request: Any) -> Broken | None:
     values = [(each.default, each.example, each.choices) for each in request.parameters.values()]
     for at, tree in ((kind, getattr(request, kind)), ("parameters", [*chain(*values)])):
         if is_deeper(tree, TEMPLATE_NESTED_MAX):
-            told = f"a template may be nested {TEMPLATE_NESTED_MAX} levels deep"
-            return f"/{at}", f"{told}: pass deeper data as the value of a parameter"
+            message = f"a template may be nested {TEMPLATE_NESTED_MAX} levels deep"
+            return f"/{at}", f"{message}: pass deeper data as the value of a parameter"
     for name, parameter in request.parameters.items():
         if (broken := parameter.broken()) is not None:
             return f"/parameters/{name}{broken[0]}", broken[1]
@@ -88,11 +88,11 @@ def _is_sound(request: Any) -> Broken | None:
             at = "".join(f"/{step}" for step in (kind, *path))
             return at, f"there is no parameter {name!s:.100}: add it to `parameters`"
     if (place := in_text(getattr(request, kind))) is not None:
-        told = (
+        message = (
             "a parameter must be a whole JSON value, and cannot be part of a string: pass "
             "the whole string as the parameter"
         )
-        return "".join(f"/{step}" for step in (kind, *place)), f"{told}, or write {LITERALLY}"
+        return "".join(f"/{step}" for step in (kind, *place)), f"{message}, or write {LITERALLY}"
     return None
 
 
@@ -230,9 +230,14 @@ class LeftAlone(Answer):
 
 
 class ActivatedTemplate(TemplateView):
-    """The result of an activation. `jobs_running` still use other versions; a later request can
-    replay those that fail. `left` lists some of the `left_count` items that keep their version. If
-    `more` is true, repeat the request with this version as `if_version`."""
+    """The result of activating a template version.
+
+    `jobs_running` counts the running jobs that still use other versions. A later request can replay
+    those that fail. `left_count` counts the jobs, schedules and workflows that could not be updated
+    and keep their version. `left` lists the first 100 of them, each with the reason. `more` is true
+    if the request reached its limit before it had updated all jobs. To continue, repeat the request
+    with this version as `if_version`.
+    """
 
     jobs_changed: int = 0
     jobs_replayed: int = 0

@@ -272,7 +272,8 @@ class Worker:
         return self._parts.identity.worker_id if self._parts is not None else None
 
     def runs_built_in(self, name: str) -> bool:
-        """Whether this worker runs the built-in task with this name for jobs in its queues."""
+        """Returns whether this worker runs the built-in task with this name for jobs in its
+        queues."""
         return name not in self.without and (self.app is None or name not in self.app.tasks)
 
     @property
@@ -345,13 +346,13 @@ class Worker:
             runner.guard_loop(watchdog.hand_over)
         watchdog.start()
         loop = asyncio.get_running_loop()
-        beside_jobs = (
+        background = (
             tools.warm_processes(self.processes or int(bool(tools.processes().modules))),
             self._declare(),
             self._warn_of_other_cells(),
             end_leftovers(executors.values(), self.nodes, self._credentials),
         )
-        parts: list[asyncio.Future[Any]] = [loop.create_task(each) for each in beside_jobs]
+        parts: list[asyncio.Future[Any]] = [loop.create_task(each) for each in background]
         link_task = loop.create_task(link.run())
         leave_task = loop.create_task(self._shut_down_on_stop(link, runner, outbox, tools))
         abort_task = loop.create_task(self._abort.wait())
@@ -583,7 +584,8 @@ class Descriptors:
         self._holders: set[Key] | None = None  # the attempts that ran when descriptors ran out
 
     def are_lost(self, running: Callable[[], Collection[Key]]) -> bool:
-        """Whether no descriptor is free, although all jobs that could have held them have ended."""
+        """Returns whether no descriptor is free, although all jobs that could have held them have
+        ended."""
         if _has_free_descriptor():
             self._holders = None
             return False

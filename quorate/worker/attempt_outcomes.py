@@ -32,7 +32,7 @@ logger = logging.getLogger("quorate.worker")
 
 
 def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
-    """Whether the function of a cancelled job has reached the end of its clean-up."""
+    """Returns whether the function of a cancelled job has reached the end of its clean-up."""
     is_cleaning_up = run.created_context is not None and run.created_context.is_cleaning_up
     return is_cleaning_up and isinstance(error, asyncio.CancelledError)
 

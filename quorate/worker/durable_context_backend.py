@@ -42,7 +42,7 @@ class FunctionPort(JobPort):
         return self._executors[context.name].non_retryable
 
     def repeats_of(self, context: Context) -> Collection[str]:
-        """The interruptions after which the task may run again."""
+        """Returns the interruptions after which the task may run again."""
         return self._executors[context.name].repeats
 
     def task_of(self, context: Context) -> asyncio.Task[Any] | None:

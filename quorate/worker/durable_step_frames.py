@@ -104,18 +104,18 @@ class StepOutbox:
                 continue
             job_id, attempt = store.key
             while store.waiting:
-                said = store.waiting[0][0]
-                if said.kind != "completed" or said.is_shown or not isinstance(said.value, Raw):
+                move = store.waiting[0][0]
+                if move.kind != "completed" or move.is_shown or not isinstance(move.value, Raw):
                     break  # This move goes by HTTP.
-                result = bytes(said.value)
+                result = bytes(move.value)
                 if len(result) > RESULT_BYTES_MAX:
                     break
                 pending_moves.append(store.take())
-                took_ms = round(said.seconds * 1000)
+                took_ms = round(move.seconds * 1000)
                 items.append(
-                    (job_id, attempt, store.number, said.name, result, said.began, took_ms)
+                    (job_id, attempt, store.number, move.name, result, move.began, took_ms)
                 )
-                size += len(said.name) + len(result)
+                size += len(move.name) + len(result)
                 if len(items) == STEPS_AT_ONCE or size > FRAME_BYTES_MAX:
                     yield self._frame(next_number(), pending_moves, items)
                     pending_moves, items, size = [], [], 0

@@ -117,8 +117,8 @@ class JobTasks(FunctionPort):
                 return
 
     def _is_collected(self, error: BaseException, task: asyncio.Task[None] | None) -> bool:
-        """Whether the error is the garbage collector closing the coroutine after its loop has
-        ended."""
+        """Returns whether the error is the garbage collector closing the coroutine after its loop
+        has ended."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
 
     async def _run(self, run: RunningAttempt, get_context: GetContext | None = None) -> None:

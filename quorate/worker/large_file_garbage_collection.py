@@ -146,8 +146,8 @@ class StoreSweeper:
         return swept
 
     async def _is_taken(self) -> bool:
-        """Whether the lock is held. Unlike a failed acquisition, a read adds nothing to the Raft
-        log."""
+        """Returns whether the lock is held. Unlike a failed acquisition, a read adds nothing to the
+        Raft log."""
         with suppress(NotFound):
             return bool((await self._locks.get(self._lock)).owner)
         return False

@@ -75,7 +75,7 @@ class LeaderFinder:
         return time.monotonic() < self._out_of_reach.get(leader, 0.0)
 
     async def is_within_reach(self, leader: str) -> bool:
-        """Whether the leader is reachable again. It is probed at most every
+        """Returns whether the leader is reachable again. It is probed at most every
         OUT_OF_REACH_SECONDS."""
         if self._is_out_of_reach(leader):
             return False

@@ -109,7 +109,9 @@ class PollLink:
             on_trouble=self._outage_log.met,
             credentials=parts.credentials,
         )
-        self._pieces = ChunkPoster(parts.outbox.pieces, parts.outbox.mask.json, self._put_chunks)
+        self._chunk_poster = ChunkPoster(
+            parts.outbox.pieces, parts.outbox.mask.json, self._put_chunks
+        )
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
         self._reports = asyncio.Semaphore(REPORTS_AT_ONCE)
@@ -298,13 +300,13 @@ class PollLink:
         await outbox.wake.wait()
         if outbox.take_overruns():
             self._beats_early.set()
-        self._pieces.begin()
+        self._chunk_poster.begin()
         results, progress, lines = outbox.take()
-        said = [
+        live_reports = [
             self._report_live(job_id, CheckpointRequest(msgspec.Raw(state), attempt=attempt))
             for job_id, attempt, state in outbox.checkpoints.take(outbox.held)
         ]
-        await asyncio.gather(*said)  # before the results, which may be of the same attempts
+        await asyncio.gather(*live_reports)  # before the results, which may be of the same attempts
         for result in results:
             await self._reports.acquire()
             self._spawn(self._report_one(result))
@@ -327,8 +329,8 @@ class PollLink:
 
     async def _report_one(self, result: Result) -> None:
         """Sends one result, and retries until a node has answered."""
-        await self._pieces.end(result.key)
-        whole = report = self._measured(
+        await self._chunk_poster.end(result.key)
+        original = report = self._measured(
             _report_of(result, self._parts.identity.worker_id), result.key
         )
         while True:
@@ -354,9 +356,9 @@ class PollLink:
                     result.key[0],
                     error,
                 )
-                if isinstance(whole, CompleteRequest) and not isinstance(report, FailRequest):
+                if isinstance(original, CompleteRequest) and not isinstance(report, FailRequest):
                     # Without any result the job would run again and again.
-                    report = _refused(whole, error)
+                    report = _refused(original, error)
                     continue
             self._parts.outbox.settle(result.key)
             return
@@ -386,8 +388,8 @@ class PollLink:
                 error,
             )
 
-    async def _put_chunks(self, job_id: int, said: PiecesRequest) -> PiecesAnswer:
-        path, body = f"/v1/jobs/{job_id}/pieces", msgspec.json.encode(said)
+    async def _put_chunks(self, job_id: int, request: PiecesRequest) -> PiecesAnswer:
+        path, body = f"/v1/jobs/{job_id}/pieces", msgspec.json.encode(request)
         return read((await self._transport.request("PUT", path, body)).body, PiecesAnswer)
 
     async def _put(self, job_id: int, report: Report) -> None:

@@ -349,8 +349,8 @@ class ReportQueue:
     # -- emptying: the long-poll twin ----------------------------------------------------------
 
     def take_overruns(self) -> bool:
-        """Whether the set of overrunning attempts has changed. The cluster must learn that soon, or
-        it starts retries beside them."""
+        """Returns whether the set of overrunning attempts has changed. The cluster must learn that
+        soon, or it starts retries beside them."""
         are_others, self._overruns_reported = not self._overruns_reported, True
         return are_others
 

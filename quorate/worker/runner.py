@@ -79,8 +79,8 @@ class Runner(JobTasks):
         self._alarm = LoopAlarm(self._is_out_of_time)
 
     def _is_out_of_time(self, task: asyncio.Task[None]) -> bool:
-        """Whether the task's job has timed out. The alarm calls it while the task blocks the
-        loop."""
+        """Returns whether the task's job has timed out. The alarm calls it while the task blocks
+        the loop."""
         now = self._loop.time()
         if now - self._sweep_due > HAND_OVER_SECONDS:
             self._release_unstarted()
@@ -394,7 +394,8 @@ class LoopAlarm:
     """
 
     def __init__(self, is_out_of_time: Callable[[asyncio.Task[None]], bool]) -> None:
-        """`is_out_of_time` tells whether the job of the running task has exceeded its timeout."""
+        """Sets up the alarm. `is_out_of_time` tells whether the job of the running task has
+        exceeded its timeout."""
         self._is_out_of_time = is_out_of_time
         self._handler = self._on_alarm
         self._before = signal.signal(signal.SIGALRM, self._handler)

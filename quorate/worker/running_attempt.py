@@ -97,7 +97,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
         return context
 
     def is_failed_step(self, error: BaseException) -> bool:
-        """Whether this is the saved, final error of a step, which a retry would only replay."""
+        """Returns whether this is the saved, final error of a step, which a retry would only
+        replay."""
         return (
             self.created_context is not None
             and self.created_context.has_steps

@@ -109,8 +109,8 @@ class StepLink:
         outbox: StepOutbox | None = None,
         keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None,
     ) -> None:
-        """The mask of `outbox` hides secrets in step errors and in values that people can see.
-        Other step results are not masked. `keep` stores large outputs."""
+        """Creates the link. The mask of `outbox` hides secrets in step errors and in values that
+        people can see. Other step results are not masked. `keep` stores large outputs."""
         self.keep = keep
         self.outbox = StepOutbox(asyncio.Event()) if outbox is None else outbox
         self.outbox.link = self
@@ -280,7 +280,7 @@ class StepLink:
 
 
 def _is_transient(error: QuorateError) -> bool:
-    """Whether the error is transient: an unavailable or full cluster, or a key that can be
+    """Returns whether the error is transient: an unavailable or full cluster, or a key that can be
     renewed."""
     if isinstance(error, ClientClosed):
         return False

@@ -32,8 +32,8 @@ NO_OPTIONS = TaskOptions()
 
 
 def options_of(task: Task[Any]) -> TaskOptions:
-    """The options of a task that the nodes can apply. That excludes `release`, and the keys and
-    costs that are functions."""
+    """Returns the options of a task that the nodes can apply. That excludes `release`, and the keys
+    and costs that are functions."""
     options = {name: value for name, value in task.options.items() if name != "release"}
     for name in COMPUTED:
         fixed = {key: each for key, each in options.get(name, {}).items() if not callable(each)}
@@ -46,7 +46,8 @@ def options_of(task: Task[Any]) -> TaskOptions:
 
 
 def _drop_releases(job: Any) -> None:
-    """A declaration outlives the release that made it, and so do its follow-up jobs."""
+    """Removes the release requirement from follow-up jobs. A declaration outlives the release that
+    made it, and so do its follow-up jobs."""
     for follow_up in filter(None, (job.on_success, job.on_failure)):
         requires = {k: v for k, v in (follow_up.requires or {}).items() if k != RELEASE}
         follow_up.requires = requires or None

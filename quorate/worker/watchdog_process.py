@@ -61,8 +61,8 @@ class WatchedWorker:
     """The watchdog's view of the worker."""
 
     def __init__(self, pid: int, mark: str, calls: int) -> None:
-        """`mark` is in the environment of every command that the worker starts. `calls` is the
-        descriptor of the shared table of threads, or -1."""
+        """Starts tracking a worker. `mark` is in the environment of every command that the worker
+        starts. `calls` is the descriptor of the shared table of threads, or -1."""
         self.pid = pid
         self._mark = mark.encode()
         self.worker_id = ""
@@ -218,7 +218,7 @@ def _cpu_times(pid: int) -> dict[int, int]:
 
 
 def _is_stopped(pid: int) -> bool:
-    """Whether SIGSTOP or a debugger has paused the process (Linux only)."""
+    """Returns whether SIGSTOP or a debugger has paused the process (Linux only)."""
     return _text(f"/proc/{pid}/stat").rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])
 
 

@@ -342,13 +342,13 @@ class StreamLink:
         link is dropped only if another node names a different leader.
         """
         loop, outbox = asyncio.get_running_loop(), self._parts.outbox
-        pause_s, owed, heard_at = DOUBT_SECONDS, False, 0.0
+        pause_s, owed, contact_at = DOUBT_SECONDS, False, 0.0
         while True:
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
-            is_silent = owed and outbox.has_unacknowledged and heard_at == self._received_at
-            owed, heard_at = outbox.has_unacknowledged, self._received_at
+            is_silent = owed and outbox.has_unacknowledged and contact_at == self._received_at
+            owed, contact_at = outbox.has_unacknowledged, self._received_at
             # A node sends a frame at least every third of the TTL.
-            is_silent |= loop.time() - heard_at > self._ttl_seconds / 3 + DOUBT_SECONDS
+            is_silent |= loop.time() - contact_at > self._ttl_seconds / 3 + DOUBT_SECONDS
             if not is_silent:
                 pause_s = DOUBT_SECONDS
                 continue

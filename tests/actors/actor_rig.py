@@ -74,7 +74,7 @@ class FakeSink:
     def send_drain(self) -> None:
         self.events.append(("drain", None))
 
-    def heard(self) -> None:
+    def note_activity(self) -> None:
         self.events.append(("heard", None))
 
     def close_moved(self, leader_http: str | None) -> None:

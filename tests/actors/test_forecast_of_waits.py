@@ -14,7 +14,12 @@ from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast import child_job_discovery as offspring
 from cluster.insight.forecast.child_job_discovery import live_runs, maker_of
-from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, NEVER, STRANGERS, UNREAD
+from cluster.insight.forecast.child_job_wait_model import (
+    IF_IT_WAITS,
+    NEVER,
+    UNLINKED_CHILDREN,
+    UNREAD,
+)
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast, read_past
 from cluster.insight.forecast.run_simulation import RunResult
 from cluster.insight.forecast.worker_pools import ANYBODY, RequestedSize, Viewer
@@ -200,7 +205,7 @@ def test_a_run_that_went_on_long_after_its_jobs_may_not_wait_for_them(nights: Ni
 def test_jobs_without_its_key_that_end_with_it_leave_it_open(nights: Nights) -> None:
     nights.ran(keyless)
     run = nights.told()
-    assert (run.in_time, run.guesses) == (None, [STRANGERS])
+    assert (run.in_time, run.guesses) == (None, [UNLINKED_CHILDREN])
 
 
 @pytest.mark.parametrize("is_deeper", [False, True])
@@ -211,7 +216,7 @@ def test_beside_its_own_jobs_only_theirs_are_in_doubt(nights: Nights, is_deeper:
         nights.tell(SubmitJobs([JobGroup(PART, [b"1"], unique_keys=keys)]))
 
     nights.ran(both)
-    assert nights.told().guesses == [STRANGERS] * is_deeper
+    assert nights.told().guesses == [UNLINKED_CHILDREN] * is_deeper
 
 
 def test_jobs_that_come_anyway_are_none_of_its_business(nights: Nights) -> None:

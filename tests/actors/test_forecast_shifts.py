@@ -52,13 +52,14 @@ def test_what_waits_ends_later_when_workers_go_home() -> None:
         state = state_of(jobs("mail", 8_400))
         question = ForecastParameters(12 * HOUR_MS)._replace(**more)
         (mail,) = forecast(state, past, NOW_MS, question).queues
-        assert bool(mail.unknown) == (past.crews == days(0, 1))
+        assert bool(mail.unknown) == (past.worker_counts == days(0, 1))
         return None if mail.empty_ms is None else (mail.empty_ms - NOW_MS) / HOUR_MS
 
     assert empty_h(PAST) == pytest.approx(7, 0.02)
-    assert empty_h(PAST._replace(crews=days(1, 1))) == pytest.approx(8, 0.02)
-    assert empty_h(PAST._replace(crews=days(0, 1))) == pytest.approx(7, 0.02)  # nobody knows
-    told = empty_h(PAST._replace(crews=days(1, 1)), wanted=(RequestedSize("", 2),))
+    assert empty_h(PAST._replace(worker_counts=days(1, 1))) == pytest.approx(8, 0.02)
+    # nobody knows
+    assert empty_h(PAST._replace(worker_counts=days(0, 1))) == pytest.approx(7, 0.02)
+    told = empty_h(PAST._replace(worker_counts=days(1, 1)), wanted=(RequestedSize("", 2),))
     assert told == pytest.approx(7, 0.02)  # who says a number means it
 
 
@@ -70,7 +71,7 @@ def test_who_left_is_expected_back() -> None:
     assert (mail.empty_ms, mail.held_by) == (None, "no_worker")
     night = [WorkerCount(each.at_ms, ALL, 2 - each.workers) for each in days(0, 0)]
     (mail,) = forecast(
-        state, PAST._replace(crews=night), NOW_MS, ForecastParameters(12 * HOUR_MS)
+        state, PAST._replace(worker_counts=night), NOW_MS, ForecastParameters(12 * HOUR_MS)
     ).queues
     assert mail.empty_ms == pytest.approx(NOW_MS + 7 * HOUR_MS, abs=0.1 * HOUR_MS)
 

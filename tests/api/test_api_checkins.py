@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from api_fakes import Api
 
-from cluster.actors.alerts.evaluator import expect_unheard
+from cluster.actors.alerts.evaluator import defer_unreported_checkins
 from cluster.machine.checkins import Checkin, Checkins
 from cluster.machine.time.timestamp_shift import Shift
 from cluster.schedule_timing_types import Plan
@@ -45,7 +45,7 @@ async def test_what_nobody_could_hear_is_not_missed(api: Api) -> None:
     node.wall.advance(HOUR_MS * 2)  # it is 13:06:40, and no timer has fired
     await api("PUT", "/v1/checkins/other", HOURLY)
     assert await seen(api) == ("new", "11:30")
-    await expect_unheard(node.raft, node.proposer, node.clock)
+    await defer_unreported_checkins(node.raft, node.proposer, node.clock)
     assert await seen(api) == ("new", "13:30")
     node.wall.advance(HOUR_MS // 2)
     await api("PUT", "/v1/checkins/other", HOURLY)  # 7 minutes late, so that it may still tell

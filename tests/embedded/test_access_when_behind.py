@@ -17,7 +17,7 @@ from test_regions import Site, audited, until
 from cluster.api.access import unapplied_keys
 from cluster.api.http import consistency
 from cluster.consensus.log.durable_position_file import FILE as MARK
-from cluster.consensus.read_only_views import connected_peers, hears_leader
+from cluster.consensus.read_only_views import connected_peers, has_leader_contact
 from cluster.consensus.regions import failover, lease
 from cluster.machine import views
 from quorate import Client
@@ -53,7 +53,7 @@ async def site(
     capfd: pytest.CaptureFixture[str],
 ) -> AsyncIterator[Site]:
     monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
-    monkeypatch.setattr(failover, "HEARD_WITHIN_MS", 200)
+    monkeypatch.setattr(failover, "RECENT_CONTACT_MS", 200)
     monkeypatch.setattr(failover, "DOUBT_S", 60.0)
     monkeypatch.setattr(unapplied_keys, "ASK_SECONDS", 60.0)
     made = Site(tmp_path, capfd)
@@ -131,7 +131,7 @@ async def test_a_running_standby_uses_a_key_whose_commit_it_has_not_seen(
     admin = await init(site)
     await until(lambda: core.journal.last_index >= primary.raft.applied_index)
     await primary.stop()
-    await until(lambda: not hears_leader(standby.raft.consensus))
+    await until(lambda: not has_leader_contact(standby.raft.consensus))
     assert await statuses(standby) == {401}
     assert await status(standby, METRICS, admin) == 200
 
@@ -219,7 +219,7 @@ class FullDisk:
 
     is_out = True
 
-    def tell(self, peer: str) -> None:
+    def report_full(self, peer: str) -> None:
         """Leaves the leader uninformed, so that it keeps sending."""
 
 

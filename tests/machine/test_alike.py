@@ -91,7 +91,7 @@ class Story:
         state = self.state
         results, effects = apply(state, c.Batch(1, state.now_ms + later_ms, [*commands]))
         for lot in (effects.jobs_finished, effects.jobs_undone):
-            self.without_rows += len(getattr(lot, "unmade", ()))
+            self.without_rows += len(getattr(lot, "lazy_runs", ()))
             self.seen.append(written(lot))
         invariants.check(state)
         jobs = [views.job(state, job_id) for job_id in sorted(state.tables.jobs)]

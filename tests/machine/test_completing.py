@@ -57,7 +57,7 @@ def book(*commands: c.Command) -> tuple[list[Result], list[FinishedJob], bytes]:
     results, effects = apply(state, c.Batch(1, 9_000, [*commands]))
     invariants.check(state)
     ended = effects.jobs_finished
-    runs = [[likeness(first)] * count for first, count in ended.alike()]
+    runs = [[likeness(first)] * count for first, count in ended.similar_runs()]
     assert [each for run in runs for each in run] == [*map(likeness, ended)]
     return results, [record_of(each, 1) for each in effects.jobs_finished], dump(state)
 

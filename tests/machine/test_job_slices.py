@@ -146,10 +146,10 @@ def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
         closed = [*state.tables.jobs.apart.closed.values()]
         effects, expected = tell(encode_batch(c.Batch(1, now_ms, [_command(chance, model)])))
         _check_taken(state, taken, is_looked_at=chance.random() < 0.1)
-        began += len(effects.jobs_assigned.unmade)
-        ended += len(effects.jobs_finished.unmade)
+        began += len(effects.jobs_assigned.lazy_runs)
+        ended += len(effects.jobs_finished.lazy_runs)
         in_turn += any(some.ended_first for some in closed)
-        counted = [[(fact.kind.lane, n) for fact, n in each.jobs_assigned.alike()]
+        counted = [[(fact.kind.lane, n) for fact, n in each.jobs_assigned.similar_runs()]
                    for each in (effects, expected)]  # fmt: skip
         assert counted[0] == counted[1]
         assert written(effects.jobs_finished) == written(expected.jobs_finished)
@@ -174,7 +174,7 @@ def test_a_few_at_the_edge_of_a_block_make_no_rows_for_the_many() -> None:
     worker = c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ("mail",)))
     book(state, encode_batch(c.Batch(1, 1_000, [worker, submit, c.AssignJobs(1, ids)])))
     _, effects = book(state, encode_batch(c.Batch(1, 1_001, [_complete(ids)])))
-    assert [len(each.ids) for each in effects.jobs_finished.unmade.values()] == [3, 1_000, 2]
+    assert [len(each.ids) for each in effects.jobs_finished.lazy_runs.values()] == [3, 1_000, 2]
 
 
 def test_jobs_that_end_in_their_turn_have_no_places_until_somebody_looks() -> None:

@@ -110,16 +110,16 @@ def test_it_ends_with_its_time_and_with_its_job(state: State) -> None:
 def test_people_are_told_once_whoever_leads(state: State) -> None:
     ask(state)
     (row,) = questions(state).open.values()
-    assert [*questions(state).to_tell] == [(row.asked_ms, row.id)]
+    assert [*questions(state).to_notify] == [(row.asked_ms, row.id)]
     message = c.JobGroup(JobSpec("tell", "notifications"), [b"{}"])
     told = TellQuestion(row.id, 0, row.asked_ms + 5_000, message)
     assert tell(state, told, told) == [DONE, Rejected.STALE_VERSION]
     state = snapshot.load([dump(state)])
     (row,) = questions(state).open.values()
-    assert (row.told, [*questions(state).to_tell]) == (1, [(row.asked_ms + 5_000, row.id)])
+    assert (row.told, [*questions(state).to_notify]) == (1, [(row.asked_ms + 5_000, row.id)])
     assert state.tables.jobs[row.message].kind.spec.name == "tell"
     tell(state, AnswerQuestion(row.id, b"true", "ann"))
-    assert not questions(state).to_tell
+    assert not questions(state).to_notify
 
 
 def test_they_are_bounded_and_remembered_for_a_while(

@@ -16,7 +16,7 @@ from machine_values import NUMBER_MAX, Move
 from msgspec.structs import astuple, replace
 
 from cluster.history import hourly_and_daily_totals
-from cluster.history.effects_to_rows import Lot, rows_of_entry
+from cluster.history.effects_to_rows import EntryRows, rows_of_entry
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
@@ -40,7 +40,7 @@ class Node:
 
     def __init__(self, path: Path, seed: int = 0) -> None:
         self.state, self.store = State(), Store(path)
-        self._index, self._lots, self._rng = 0, list[Lot](), random.Random(seed)
+        self._index, self._lots, self._rng = 0, list[EntryRows](), random.Random(seed)
         worker = WorkerSpec("w", 99, ("*",), ())
         self.apply([c.RaiseLevel(HIGHEST_LEVEL), c.RegisterWorker(worker)], 1)
 

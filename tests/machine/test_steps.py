@@ -129,10 +129,10 @@ def test_thousands_of_ended_jobs_are_told_in_turns_and_in_parts() -> None:
     apply(state, c.Batch(1, 1_000, [c.SubmitJobs([c.JobGroup(SPEC, [b""] * count)])]))
     few, many = c.CancelJobs([1]), c.CancelJobs([*range(2, count + 1)])
     _, effects = apply(state, c.Batch(1, 1_000, [few]))
-    ((concerned, told),) = filter(None, listeners.in_turns(effects, at_once=True))
+    ((concerned, told),) = filter(None, listeners.deliveries(effects, at_once=True))
     assert ([each.listener for each in concerned], told) == ([print, repr], effects)
     _, effects = apply(state, c.Batch(1, 1_000, [many]))
-    turns = [*listeners.in_turns(effects, at_once=True)]
+    turns = [*listeners.deliveries(effects, at_once=True)]
     assert turns[::2] == [None] * (len(turns) // 2)
     (first, whole), *others = filter(None, turns)
     assert (first[0].listener, whole) == (print, effects)

@@ -79,7 +79,7 @@ def test_pages_are_the_newest_jobs_that_match(
     assert found == obvious(state, wanted, before_id, limit)
     kinds = views.Kinds(state, wanted)
     assert at_once(views.job_ids_in_steps(state, wanted, before_id, limit, kinds)) == found
-    assert views.job_ids(state, wanted, before_id, limit, kinds, looks=probes) in (None, found)
+    assert views.job_ids(state, wanted, before_id, limit, kinds, scan_limit=probes) in (None, found)
     monkeypatch.setattr(dead_listing, "PORTION", probes)
     failures = [each.id for part in views.failures(state, wanted, before_id) for each in part]
     kind = replace(wanted, status="")
@@ -155,7 +155,7 @@ def test_kinds_that_come_and_go_during_a_search_are_found(moves: list[int], seen
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(listing, "PORTION", 3)
         kinds = views.Kinds(state, wanted)
-        search = kinds.look()
+        search = kinds.scan()
         for move in moves:
             if move < 0:
                 apply(state, c.Batch(1, 1_000, [c.CancelJobs([-move])]))

@@ -129,7 +129,7 @@ def test_an_item_that_waits_takes_as_much_as_a_job_that_waits(
     tell(state, SubmitWorkflow("flow", (FIND, each)))
     complete(state, [2], b"[%b]" % b",".join(texts))
     (flow,) = state.tables.workflows.by_id.values()
-    assert flow.steps[1].unbegun == 40_000
+    assert flow.steps[1].unstarted_items == 40_000
     assert len(dump(state)) - empty <= 1.3 * plain
 
 

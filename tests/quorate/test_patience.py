@@ -64,5 +64,5 @@ async def test_a_forecast_is_waited_for_as_long_as_a_node_takes(patience: list[f
 
 
 def test_a_node_that_asks_the_leader_is_as_patient_as_its_client() -> None:
-    patience = {row.path: row.patience_s for row in TABLE if row.method == "POST"}
+    patience = {row.path: row.forward_timeout_s for row in TABLE if row.method == "POST"}
     assert [patience[path] for path in MANY] == [MANY_SECONDS] * len(MANY)

@@ -124,7 +124,7 @@ async def test_of_two_that_see_to_one_pool_one_stands_by(capfd: Any) -> None:
         await first.poll()
     assert (cluster.workers, cluster.told, cluster.kept) == (2, [2], [2])
     assert capfd.readouterr().err.count("standing by") == 1
-    await first._turns.leave()
+    await first._pool_locks.leave()
     await second.poll()
     assert cluster.told == [2, 9]
 

@@ -222,7 +222,7 @@ class Invariants:
         self.promises.look(life, probe)
         mark = probe.mark()
         shadow = self.shadows[life.id]
-        shadow.heard_before, shadow.heard = shadow.heard, probe.heard_leader_at
+        shadow.heard_before, shadow.heard = shadow.heard, probe.leader_contact_at
         before = shadow.mark
         if shadow.life is not life:
             self._recovered(life, shadow, probe)

@@ -149,7 +149,7 @@ class Promises:
         if probe.mark()[2] is Role.LEADER:
             manners.led_at = life.clock.monotonic()
             self._check_ready(life, probe)
-        manners.followed_at = max(manners.followed_at, probe.heard_leader_at)
+        manners.followed_at = max(manners.followed_at, probe.leader_contact_at)
         if (manners.owes or manners.told) and life.host.has_read_all and not probe.is_halted:
             self._check_terms(manners, probe)
 

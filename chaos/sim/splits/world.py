@@ -423,7 +423,7 @@ class World(Chronicle):
         for machine in dict.fromkeys(each for machines in cells.values() for each in machines):
             node = machine.node
             assert node is not None and machine.process is not None
-            await node.raft.whole()
+            await node.raft.between_entries()
             invariants.check(node.raft.state)
             machine.process.context.copy().run(node.history.maintain)
         await asyncio.gather(*(each.process.spawn(each.check_jobs()) for each in self.tenants))

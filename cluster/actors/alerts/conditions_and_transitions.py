@@ -32,17 +32,18 @@ class Watch(NamedTuple):
     floor: bool = False
     window_ms: int = 0
     each: bool = True  # Whether the subject may be the wildcard `*`.
-    whole: bool = True  # Whether the subject may be omitted, to watch the whole cluster.
+    # Whether the subject may be omitted, to watch the whole cluster.
+    is_subject_optional: bool = True
     level: int = 0
     needs_baseline: bool = False  # Whether the metric is compared with the history.
 
 
 WATCHES: dict[str, Watch] = {
-    "failures": Watch(("schedule", "task", "queue"), 1, 1_000_000, whole=False,
+    "failures": Watch(("schedule", "task", "queue"), 1, 1_000_000, is_subject_optional=False,
     ),
     "failure_rate": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000,
     ),
-    "slowdown": Watch(("task",), 1.1, 1_000_000, window_ms=600_000, whole=False,
+    "slowdown": Watch(("task",), 1.1, 1_000_000, window_ms=600_000, is_subject_optional=False,
         level=ISOLATION, needs_baseline=True,
     ),
     "failure_spike": Watch(("task", "queue"), 1.1, 1_000, window_ms=600_000,
@@ -58,7 +59,7 @@ WATCHES: dict[str, Watch] = {
     "utilisation": Watch((), 0.01, 1),
     "undos": Watch((), 1),
     "checkins": Watch(("checkin",), 1),
-    "silence": Watch(("schedule", "task", "queue"), 1, each=False, whole=False,
+    "silence": Watch(("schedule", "task", "queue"), 1, each=False, is_subject_optional=False,
     ),
 }  # fmt: skip
 
@@ -89,14 +90,14 @@ def is_reached(alert: Alert, reading: Reading) -> bool:
 
 
 def next_move(
-    alert: Alert, incident: Incident | None, *, reached: bool, calm_ms: int, now_ms: int
+    alert: Alert, incident: Incident | None, *, reached: bool, clear_for_ms: int, now_ms: int
 ) -> Move | None:
-    """Return the incident's next transition, or None if nothing changes. `calm_ms` is how long the
-    threshold has not been reached."""
+    """Return the incident's next transition, or None if nothing changes. `clear_for_ms` is how long
+    the threshold has not been reached."""
     if not reached:
         if incident is None:
             return None
-        is_over = not incident.fired_ms or calm_ms >= alert.quiet_ms
+        is_over = not incident.fired_ms or clear_for_ms >= alert.quiet_ms
         return "over" if is_over else None
     if incident is None:
         return "pending" if alert.for_ms else "firing"

@@ -98,16 +98,16 @@ class Rankings:
         return ranking.reached(alert.limit, alert.subject.removesuffix(EACH))
 
 
-async def expect_unheard(raft: RaftState, proposer: Proposer, clock: Clock) -> None:
+async def defer_unreported_checkins(raft: RaftState, proposer: Proposer, clock: Clock) -> None:
     """Propose a new due time for each check-in that could not report because the cluster was
     down. Raises the same errors as `Proposer.propose`, and the next call handles the remaining
     check-ins."""
     state, slices = raft.state, Slices(clock)
     now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
-    unheard = [row for row in checkins(state).rows() if row.unheard]
-    for start in range(0, len(unheard), AT_ONCE):
+    unreported = [row for row in checkins(state).rows() if row.unheard]
+    for start in range(0, len(unreported), AT_ONCE):
         commands = []
-        for row in unheard[start : start + AT_ONCE]:
+        for row in unreported[start : start + AT_ONCE]:
             due_ms = expected_ms(row.plan, row.name, now_ms, days)
             commands.append(HearCheckin(row.name, "unheard", due_ms))
             await slices.step()
@@ -134,11 +134,12 @@ class AlertWatch(Actor):
         self._ended = ended
         self._history = history
         self._baselines: Baselines | None = None  # Created when an alert first needs them.
-        self._calm: dict[int, int] = {}  # By incident id, since when the threshold is not reached.
+        # By incident id, since when the threshold is not reached.
+        self._clear_since_ms: dict[int, int] = {}
         self._evaluated_ms = self._led_since_ms = 0
 
     async def on_start(self) -> None:
-        self._calm.clear()
+        self._clear_since_ms.clear()
         self._evaluated_ms = self._led_since_ms = self._now_ms()
         self._schedule_check(CHECK_INTERVAL_S)
 
@@ -148,7 +149,7 @@ class AlertWatch(Actor):
     async def receive(self, message: Any) -> None:
         start_s = time.thread_time()
         try:
-            await expect_unheard(self._raft, self._proposer, self._clock)
+            await defer_unreported_checkins(self._raft, self._proposer, self._clock)
             if len(self._raft.state.tables.alerts):
                 await self.evaluate()
         except (NotLeader, OutcomeUnknown, Overloaded):
@@ -188,14 +189,14 @@ class AlertWatch(Actor):
             if is_for_each(alert.subject):
                 reached = (name for name in await rankings.reached(alert) if name not in known)
                 new = [*islice(reached, self._room(alert))]
-            turns = []
+            transitions = []
             for subject in dict.fromkeys((*new, *known)):
-                turns += self._evaluate(alert, subject, measures)
+                transitions += self._evaluate(alert, subject, measures)
                 await slices.step()
             # Create no reminders while notifications are paused, because they would pile up.
             is_held = any(self._raft.state.tables.controls.pauses(*MESSAGES))
             for to in ("pending", "firing", *(() if is_held else ("reminder",)), "over"):
-                await self._turn(alert, [turn for turn in turns if turn.to == to])
+                await self._turn(alert, [turn for turn in transitions if turn.to == to])
             if known and not is_held:
                 await self._escalate(alert, known)
 
@@ -209,7 +210,7 @@ class AlertWatch(Actor):
         due: dict[str | int, Incident] = {}  # One incident for each message that was sent.
         for subject in subjects:
             row = state.tables.incidents.find(alert.name, subject)
-            if row is None or not row.fired_ms or row.id in self._calm:
+            if row is None or not row.fired_ms or row.id in self._clear_since_ms:
                 continue
             response = responses(state).of(row.id)
             is_unanswered = not (response.acknowledged_ms or response.escalated_ms)
@@ -246,24 +247,24 @@ class AlertWatch(Actor):
         reading = measures.read(alert, subject)
         if reading is None:
             return []  # The value is unknown, so the incident keeps its state.
-        reached, now_ms, calm_ms = is_reached(alert, reading), self._now_ms(), 0
+        reached, now_ms, clear_for_ms = is_reached(alert, reading), self._now_ms(), 0
         if incident is not None:
             if reached:
-                self._calm.pop(incident.id, None)
+                self._clear_since_ms.pop(incident.id, None)
             else:
-                calm_ms = now_ms - self._calm.setdefault(incident.id, now_ms)
-        move = next_move(alert, incident, reached=reached, calm_ms=calm_ms, now_ms=now_ms)
+                clear_for_ms = now_ms - self._clear_since_ms.setdefault(incident.id, now_ms)
+        move = next_move(alert, incident, reached=reached, clear_for_ms=clear_for_ms, now_ms=now_ms)
         table = responses(self._raft.state)
         if move == "reminder" and incident is not None and table.of(incident.id).acknowledged_ms:
             return []
         return [] if move is None else [PlannedTransition(subject, incident, move, reading.text)]
 
-    async def _turn(self, alert: Alert, turns: Sequence[PlannedTransition]) -> None:
-        if turns:
-            await self._proposer.propose_all(moves(self._raft.state, alert, turns))
-        for turn in turns:
+    async def _turn(self, alert: Alert, transitions: Sequence[PlannedTransition]) -> None:
+        if transitions:
+            await self._proposer.propose_all(moves(self._raft.state, alert, transitions))
+        for turn in transitions:
             if turn.to == "over" and turn.incident is not None:
-                self._calm.pop(turn.incident.id, None)
+                self._clear_since_ms.pop(turn.incident.id, None)
 
     async def _note_success(self, alert: Alert, at_ms: int) -> None:
         if at_ms - alert.succeeded_ms >= note_step_ms(alert) or (at_ms and not alert.succeeded_ms):

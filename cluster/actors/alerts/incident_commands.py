@@ -55,14 +55,16 @@ class PlannedTransition(NamedTuple):
     text: str
 
 
-def moves(state: State, alert: Alert, turns: Sequence[PlannedTransition]) -> list[MoveIncident]:
+def moves(
+    state: State, alert: Alert, transitions: Sequence[PlannedTransition]
+) -> list[MoveIncident]:
     """Build the commands for incidents that make the same transition. If there are many, one
     summary message covers them all."""
-    told, key = _to_announce(state, turns), ""
-    kinds = {turn.subject: KINDS for turn in told}
-    texts = {turn.subject: f"{turn.text}{_with_others(state, turn)}" for turn in told}
-    if len(told) > EACH_MAX:
-        first, *others = told
+    announced, key = _to_announce(state, transitions), ""
+    kinds = {turn.subject: KINDS for turn in announced}
+    texts = {turn.subject: f"{turn.text}{_with_others(state, turn)}" for turn in announced}
+    if len(announced) > EACH_MAX:
+        first, *others = announced
         names = ", ".join(turn.subject for turn in others[:NAMED_MAX])
         more = ", ..." if len(others) > NAMED_MAX else ""
         texts[first.subject] = (
@@ -77,7 +79,7 @@ def moves(state: State, alert: Alert, turns: Sequence[PlannedTransition]) -> lis
             state, alert, turn._replace(text=texts.get(turn.subject, turn.text)),
             kinds.get(turn.subject, ()), key or new_key(),
         )
-        for turn in turns
+        for turn in transitions
     ]  # fmt: skip
 
 
@@ -85,11 +87,13 @@ def ends(state: State, alert: Alert) -> list[MoveIncident]:
     """Resolve the incidents of an alert that is being deleted. Only paging channels are notified,
     because they keep paging until the incident is resolved."""
     rows = [row for row in state.tables.incidents.rows() if row.alert == alert.name]
-    turns = [PlannedTransition(row.subject, row, "over", "the alert was deleted") for row in rows]
-    told = _to_announce(
-        state, [turn for turn in turns if turn.incident and not turn.incident.over_ms]
+    transitions = [
+        PlannedTransition(row.subject, row, "over", "the alert was deleted") for row in rows
+    ]
+    announced = _to_announce(
+        state, [turn for turn in transitions if turn.incident and not turn.incident.over_ms]
     )
-    return [_move(state, alert, turn, PAGING, "") for turn in told]
+    return [_move(state, alert, turn, PAGING, "") for turn in announced]
 
 
 def acknowledgement(state: State, row: Incident, by: str) -> AcknowledgeIncident:
@@ -115,7 +119,7 @@ def new_key() -> str:
     return secrets.token_hex(8)
 
 
-def _to_announce(state: State, turns: Sequence[PlannedTransition]) -> list[PlannedTransition]:
+def _to_announce(state: State, transitions: Sequence[PlannedTransition]) -> list[PlannedTransition]:
     """Return the transitions that cause a notification.
 
     A reminder or resolution is sent only if the incident itself was announced. Incidents that were
@@ -123,14 +127,14 @@ def _to_announce(state: State, turns: Sequence[PlannedTransition]) -> list[Plann
     them ends.
     """
     by_name: dict[str, PlannedTransition] = {}
-    for turn in turns:
+    for turn in transitions:
         row = turn.incident
         if turn.to == "firing":
             by_name[turn.subject] = turn
         elif row is not None and (row.told or row.job_ids):
             by_name.setdefault(_name(row), turn)
-    if turns and turns[0].to == "over":
-        ending = {turn.incident.id for turn in turns if turn.incident is not None}
+    if transitions and transitions[0].to == "over":
+        ending = {turn.incident.id for turn in transitions if turn.incident is not None}
         table = state.tables.incidents
         for incident_id in table.open.values():
             if incident_id not in ending:
@@ -158,11 +162,11 @@ def _move(
     """Build the command for one transition, with notification jobs for channels of these
     `kinds`."""
     messages, incident = None, turn.incident
-    told = alert.notify if incident is None else (*incident.told, *alert.notify)
-    told = tuple(dict.fromkeys(told))[:REPORTED_MAX]
+    notified = alert.notify if incident is None else (*incident.told, *alert.notify)
+    notified = tuple(dict.fromkeys(notified))[:REPORTED_MAX]
     # Send the resolution to every channel that got the alert, even if the alert no longer lists it.
     known = state.tables.channels.by_name
-    names = told if turn.to == "over" else alert.notify
+    names = notified if turn.to == "over" else alert.notify
     names = tuple(name for name in names if name in known and known[name].kind in kinds)
     if names:
         about = {"alert": alert.name, "subject": turn.subject, "event": turn.to, "text": turn.text}
@@ -171,4 +175,4 @@ def _move(
     if state.level < HOLDS or turn.to == "pending":
         return MoveIncident(alert.name, turn.subject, turn.to, moved, text, messages)
     key = key if turn.to == "firing" else ""
-    return MoveIncident(alert.name, turn.subject, turn.to, moved, text, messages, key, told)
+    return MoveIncident(alert.name, turn.subject, turn.to, moved, text, messages, key, notified)

@@ -190,8 +190,10 @@ def _keys_of(secret: str) -> list[bytes]:
     """Return the signing keys. The secret's raw text may be a second key, for receivers that were
     written for earlier releases."""
     library = library_key(secret)
-    is_whole = secret.startswith(SECRET_PREFIX) and len(secret.removeprefix(SECRET_PREFIX)) % 4 == 0
-    return [key for key in (library, b"" if library and is_whole else secret.encode()) if key]
+    is_padded = (
+        secret.startswith(SECRET_PREFIX) and len(secret.removeprefix(SECRET_PREFIX)) % 4 == 0
+    )
+    return [key for key in (library, b"" if library and is_padded else secret.encode()) if key]
 
 
 def _slack(channel: Channel, message: Sendable) -> tuple[str, Any]:

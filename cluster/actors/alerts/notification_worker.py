@@ -111,12 +111,12 @@ class _Payload(msgspec.Struct):
 
 
 class _Delivery(NamedTuple):
-    """The message that a job must deliver. If `said` is set, the message is obsolete: nothing is
-    sent, and `said` becomes the job's result."""
+    """The message that a job must deliver. If `delivery_result` is set, the message is obsolete:
+    nothing is sent, and `delivery_result` becomes the job's result."""
 
     channel: Channel
     message: Sendable
-    said: str = ""
+    delivery_result: str = ""
 
 
 class Notifier(Actor):
@@ -131,7 +131,8 @@ class Notifier(Actor):
         sender: Sender,
         dashboard_url: str = "",
     ) -> None:
-        """`dashboard_url` is the base URL for links. If it is empty, links point to the leader."""
+        """Set up the notification worker. `dashboard_url` is the base URL for links. If it is
+        empty, links point to the leader."""
         super().__init__()
         self._raft = raft
         self._proposer = proposer
@@ -202,7 +203,7 @@ class Notifier(Actor):
         """Send one message and record the outcome. Return the error if it was not delivered."""
         try:
             letter = self._build_delivery(job)
-            said = letter.said or await self._send(job, letter)
+            delivery_result = letter.delivery_result or await self._send(job, letter)
         except NotSent as error:
             log.warning("an alert was not delivered (job %d): %s", job.job_id, error)
             if error.taken:
@@ -210,18 +211,18 @@ class Notifier(Actor):
                 await self._registry.checkpoint(worker_id, [(job.job_id, job.attempt, state)])
             await self._registry.fail(worker_id, [_failure(job, error)])
             return error
-        output = msgspec.json.encode(said)
+        output = msgspec.json.encode(delivery_result)
         await self._registry.complete(worker_id, [job.job_id], [job.attempt], [output], None)
         return None
 
     async def _send(self, job: Assignment, letter: _Delivery) -> str:
         try:
-            said = await self._sender.send(letter.channel, letter.message, _taken(job))
+            delivery_result = await self._sender.send(letter.channel, letter.message, _taken(job))
         except NotSent as error:
             await self._note(letter.channel, str(error))
             raise
         await self._note(letter.channel, "")
-        return said
+        return delivery_result
 
     async def _note(self, channel: Channel, error: str) -> None:
         if self._raft.feature_level >= HOLDS:

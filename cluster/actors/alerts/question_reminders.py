@@ -52,9 +52,11 @@ class QuestionNotifier(Actor):
     async def _notify_due(self) -> None:
         table = questions(self._raft.state)
         now_ms = max(self._clock.now_ms(), self._raft.state.now_ms)
-        due = islice(table.to_tell.irange(maximum=(now_ms + 1,)), AT_ONCE)
-        if told := [self._command_for(table.open[question_id], now_ms) for _, question_id in due]:
-            await self._proposer.propose_all(told)
+        due = islice(table.to_notify.irange(maximum=(now_ms + 1,)), AT_ONCE)
+        if reminders := [
+            self._command_for(table.open[question_id], now_ms) for _, question_id in due
+        ]:
+            await self._proposer.propose_all(reminders)
 
     def _command_for(self, row: Question, now_ms: int) -> TellQuestion:
         """Build the command for a question that is due. It creates no notification if the previous

@@ -26,8 +26,8 @@ RUNNING = lifecycle.RUNNING
 
 
 class Delivery:
-    """Delivers assigned jobs. `spawn` runs follow-up work in a task, and `look_again` wakes the
-    dispatcher when credit was not used."""
+    """Delivers assigned jobs. `spawn` runs follow-up work in a task, and `wake_dispatcher` is
+    called when credit was not used."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Delivery:
         session.sink.send_jobs(Assigned(held, *work, have_extras=have_extras))
 
     def pass_on(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
-        """The fast path of `deliver`: send jobs that started together without creating rows.
+        """Send jobs that started together without creating rows (the fast path of `deliver`).
         Return False, and send nothing, if the fast path does not apply."""
         jobs, count = self._raft.state.tables.jobs, sum(map(len, runs))
         found = jobs.started_together(runs, session.worker_id)

@@ -56,8 +56,8 @@ class Assigned:
         if self._may_be_special():
             rest = [job for job in jobs if self._is_special(job)]
             jobs = [job for job in jobs if not self._is_special(job)]
-        homogeneous, few = _by_kind(jobs)
-        rows = [self._row(job) for job in rest + few]
+        homogeneous, ungrouped = _by_kind(jobs)
+        rows = [self._row(job) for job in rest + ungrouped]
         columns = [_columns(kind, jobs) for kind, jobs in homogeneous]
         if self._data_keys is not None:
             columns = [
@@ -113,13 +113,13 @@ class AssignedTogether(Assigned):
         return Assigned(self._started.rows(), have_extras=False).rows()
 
     def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
-        groups, few = self._started.columns(HOMOGENEOUS_MIN)
+        groups, ungrouped = self._started.columns(HOMOGENEOUS_MIN)
         homogeneous = []
         for kind, ids, attempts, payloads in groups:
             spec = kind.spec
             header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
             homogeneous.append(HomogeneousJobs(*header, ids, attempts, payloads))
-        return homogeneous, Assigned(few, have_extras=False).rows() if few else []
+        return homogeneous, Assigned(ungrouped, have_extras=False).rows() if ungrouped else []
 
 
 def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:

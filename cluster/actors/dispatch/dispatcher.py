@@ -155,8 +155,8 @@ class Dispatcher(Actor):
                 self._room.opens_ms, self._ready.opens_ms, self._placement.opens_ms,
                 self._quarantine.opens_ms, later_ms,
             )  # fmt: skip
-            if moments := [at for at in opening if at]:
-                self._wake_at(min(moments))
+            if opening_times := [at for at in opening if at]:
+                self._wake_at(min(opening_times))
             elif self._opening is not None:
                 self._wake_at(0)
         except Exception:  # The supervisor logs the error and restarts this actor.
@@ -284,7 +284,7 @@ class Dispatcher(Actor):
             self._quarantine.settle(job_ids)
 
     def _take_back(self, shares: list[Share]) -> None:
-        """Nothing was assigned: put the jobs back, for whichever worker can take them."""
+        """Put the jobs back after a failed assignment, so that any worker can take them."""
         for session, jobs in reversed(shares):
             self._ready.give_back(rows_of(jobs, self._raft.state))
             session.refund(len(jobs))

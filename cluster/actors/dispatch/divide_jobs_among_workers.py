@@ -143,7 +143,7 @@ def share_out(
     if not shares and capacity.has_last:
         shares = _Pass(capacity, ready, shares_max, is_last=True).shares(jobs_max)
     if shares and capacity.is_mixed:
-        capacity.stakes.look()
+        capacity.preemption_costs.reload_if_due()
         dealt = PreemptibleRebalancer(capacity, ready.sticky).deal(shares)
         return shares if dealt is None else [Share(*each) for each in dealt.items()]
     return shares

@@ -46,7 +46,7 @@ class ImmediateDispatch:
         *,
         is_on: bool = True,
     ) -> None:
-        """Without `is_on`, every job is left to the dispatcher."""
+        """Set up immediate dispatch. Without `is_on`, every job is left to the dispatcher."""
         self.is_on = is_on
         self._raft = raft
         self._proposer = proposer
@@ -85,8 +85,8 @@ class ImmediateDispatch:
         return self._raft.feature_level >= SHARED_LEVEL
 
     def parts_of_singles(self, groups: Sequence[JobGroup]) -> list[Part]:
-        """Like `parts`, for consecutive submissions of one job each. A worker gets all of its jobs
-        through one command, and therefore in one frame."""
+        """Do what `parts` does, for consecutive submissions of one job each. A worker gets all of
+        its jobs through one command, and therefore in one frame."""
         if not (self.is_on and self._dispatcher.is_settled):
             return []
         chosen: dict[Session, list[int]] = {}
@@ -104,7 +104,7 @@ class ImmediateDispatch:
         return parts
 
     def parts_of_calls(self, groups: Sequence[JobGroup]) -> list[Part]:
-        """Like `parts`, for the child jobs that an `AdvanceFunctions` command creates."""
+        """Do what `parts` does, for the child jobs that an `AdvanceFunctions` command creates."""
         parts: list[Part] = []
         if not (self.is_on and self._dispatcher.is_settled) or self._ready.room is not None:
             return parts
@@ -116,7 +116,7 @@ class ImmediateDispatch:
         return parts
 
     def parts_of_run(self, schedule_id: str, spec: JobSpec) -> list[Part]:
-        """Like `parts`, for the run that the preceding schedule launch creates."""
+        """Do what `parts` does, for the run that the preceding schedule launch creates."""
         if (
             not (self.is_on and self._dispatcher.is_settled)
             or self._raft.feature_level < RUNS_LEVEL
@@ -131,8 +131,8 @@ class ImmediateDispatch:
         ]
 
     def next_parts(self, reports: Sequence[Report]) -> list[Part]:
-        """Like `parts`, for jobs that the reported completions may make ready. They go to the
-        worker that ran the preceding job, if it has credit."""
+        """Do what `parts` does, for jobs that the reported completions may make ready. They go to
+        the worker that ran the preceding job, if it has credit."""
         watched = self._raft.state.tables.watched
         parts: list[Part] = []
         if (
@@ -155,8 +155,8 @@ class ImmediateDispatch:
         return parts
 
     def _taker(self, group: JobGroup, reserved: int) -> Session | None:
-        """The worker for a single job. `reserved` jobs have been given a worker already, and are
-        not counted in `under_way` yet."""
+        """Return the worker for a single job. `reserved` jobs have been given a worker already, and
+        are not counted in `under_way` yet."""
         queue, name, capacity = group.spec.queue, group.spec.name, self._registry.capacity
         if group.waits or not self._ready.starts_at_once(
             queue, name, self.under_way + reserved + 1
@@ -164,7 +164,7 @@ class ImmediateDispatch:
             return None
         if not capacity.is_mixed:
             return capacity.most_free((queue, name))
-        takers = capacity.takers(queue, name, 1, 1, 1, capacity.stakes.prefer_new(group))
+        takers = capacity.takers(queue, name, 1, 1, 1, capacity.preemption_costs.prefer_new(group))
         return takers[0].session if takers else None
 
     def _takers(self, group: JobGroup) -> list[Recipient]:
@@ -174,7 +174,9 @@ class ImmediateDispatch:
         count, capacity = len(group.payloads), self._registry.capacity
         if group.waits or not self._ready.starts_at_once(queue, name, self.under_way + count):
             return []
-        prefers_preemptible = capacity.stakes.prefer_new(group) if capacity.is_mixed else None
+        prefers_preemptible = (
+            capacity.preemption_costs.prefer_new(group) if capacity.is_mixed else None
+        )
         return capacity.takers(queue, name, count, ASSIGN_JOBS_MAX, TAKERS_MAX, prefers_preemptible)
 
     # -- answers ---------------------------------------------------------------------------------

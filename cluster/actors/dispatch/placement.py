@@ -46,7 +46,7 @@ from cluster.machine.workers.job_requirements import (
     meets_requirements,
     preferences_met,
 )
-from cluster.policy.dispatch.hash_ring import WHOLE, Ring
+from cluster.policy.dispatch.hash_ring import RING_SIZE, Ring
 from cluster.raft_state import RaftState
 from cluster.schedule_timing_types import COUNT_MAX
 
@@ -54,7 +54,8 @@ LANES_AT_ONCE = 2_000  # Lanes that one pass sorts by their first jobs.
 CHECKS_AT_ONCE = 5_000  # The work budget of one pass, in worker checks.
 LANES_PER_CHECK = 4  # Checking this many parked lanes costs as much as one worker check.
 CHECKS_FOR_SHARE = 20  # The cost of building one share, in worker checks.
-FEW = 4  # Use the label index if it yields fewer than a quarter of the free workers.
+# Use the label index if it yields fewer than a quarter of the free workers.
+INDEX_SELECTIVITY_MIN = 4
 
 LaneKey = tuple[str, str]
 # The candidate workers for a lane. None means all workers.
@@ -269,12 +270,12 @@ class Placement:
             return
         score_of, most = self._scoring(lane, wants)
         some = labels.with_all(wants.requires)
-        if some is not None and FEW * len(some) < free:
+        if some is not None and INDEX_SELECTIVITY_MIN * len(some) < free:
             yield from self._ranked(some, lane, wants)
             return
-        liked = [labels.values(name).get(value, ()) for name, value in wants.prefers]
-        if most == len(liked) and FEW * sum(map(len, liked)) < free:
-            first = dict.fromkeys(worker_id for each in liked for worker_id in each)
+        preferred = [labels.values(name).get(value, ()) for name, value in wants.prefers]
+        if most == len(preferred) and INDEX_SELECTIVITY_MIN * sum(map(len, preferred)) < free:
+            first = dict.fromkeys(worker_id for each in preferred for worker_id in each)
             yield from self._ranked(first, lane, wants)
             yield from (s for s in capacity.free_for(*lane.key) if s.worker_id not in first)
             return
@@ -308,17 +309,17 @@ class Placement:
         capacity, workers = self._registry.capacity, self._tables.workers
         head = lane.head() if capacity.is_mixed else None
         job = self._tables.jobs.get(head[2]) if head is not None else None
-        likes = capacity.stakes.prefer_placed(job, wants) if job is not None else None
+        likes = capacity.preemption_costs.prefer_placed(job, wants) if job is not None else None
         if likes is None and not wants.prefers:
             return _no_preference, 0
 
         def score(session: Session) -> int:
             row = workers.get(session.worker_id)
-            pleased = preferences_met(row.spec.labels, wants) if row is not None else 0
+            met = preferences_met(row.spec.labels, wants) if row is not None else 0
             if likes is None:
-                return pleased
+                return met
             is_right = session.pool is not None and session.pool.is_preemptible is likes
-            return 2 * pleased + is_right
+            return 2 * met + is_right
 
         most = len(wants.prefers)
         return score, most if likes is None else 2 * most + 1
@@ -417,10 +418,10 @@ class Placement:
         return taken
 
     def _first_plain(self, plain: LaneHeaps, lane: KeyedLane) -> Place | None:
-        """The first plain job that may start. Priorities count only within the lane's tenant, or
-        within its queue if queues have weights."""
-        room, turns = self._ready.room, self._ready.turns
-        group = turns.group_of(lane.queue) if turns is not None else ALL
+        """Return the first plain job that may start. Priorities count only within the lane's
+        tenant, or within its queue if queues have weights."""
+        room, fair_share = self._ready.room, self._ready.fair_share
+        group = fair_share.group_of(lane.queue) if fair_share is not None else ALL
         if not plain.has_group(group):
             return None
         while (first := plain.first(group)) is not None:
@@ -430,7 +431,7 @@ class Placement:
         return first
 
     def _fits_elsewhere(self, plain: AnyLane, suitable: Container[Session]) -> bool:
-        """Whether other workers than these have free slots for all jobs of a plain lane."""
+        """Return whether other workers than these have free slots for all jobs of a plain lane."""
         left = self._ready.waits(plain)
         for session in self._registry.capacity.free_for(*plain.key):
             self._budget -= 1
@@ -455,7 +456,9 @@ class Placement:
             value = sticky_value(self._raft.state, self._ready, lane.queue, head[2])
             near = ring.near(value) if value is not None else []
             far = {worker_id: distance for distance, worker_id in reversed(near)}
-            session = min(able, key=lambda e: (-scores[e], far.get(e.worker_id, WHOLE), -e.credit))
+            session = min(
+                able, key=lambda e: (-scores[e], far.get(e.worker_id, RING_SIZE), -e.credit)
+            )
             if session.credit <= 0 or self._room(session, wants) <= 0:
                 able.remove(session)
                 continue

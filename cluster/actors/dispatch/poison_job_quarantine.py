@@ -66,7 +66,7 @@ class Quarantine:
         self._waiting: dict[int, Job] = {}
         self._taken: set[int] = set()  # The waiting suspects that were removed from their queues.
         self._trials: dict[Session, SuspectReservation] = {}
-        self._excused: set[int] = set()  # Suspects that may start like other jobs.
+        self._exempt: set[int] = set()  # Suspects that may start like other jobs.
         self._harmless: dict[int, set[int]] = {}  # By lost worker, its jobs that proved harmless.
         self.opens_ms = 0
 
@@ -91,7 +91,7 @@ class Quarantine:
         for session in list(self._trials):
             self._release(session)
         self._give_back()
-        self._excused.clear()
+        self._exempt.clear()
         self._harmless.clear()
 
     def _give_back(self) -> None:
@@ -150,8 +150,8 @@ class Quarantine:
                 trial.is_decided = trial.is_decided or (trial.has_begun and trial.job.id in ids)
 
     def _is_held(self, job: Job) -> bool:
-        if job.id in self._excused:
-            self._excused.discard(job.id)
+        if job.id in self._exempt:
+            self._exempt.discard(job.id)
             return False
         return is_suspect(job)
 
@@ -263,7 +263,7 @@ class Quarantine:
             if now_ms < trial.since_ms + TIMEOUT_MS:
                 self._check_at(trial.since_ms + TIMEOUT_MS)
             else:  # The worker's other jobs take too long.
-                self._excuse_all()
+                self._exempt_all()
             return False
         log.info(
             "job %d may crash workers, because two workers were lost while running it: it now "
@@ -304,11 +304,11 @@ class Quarantine:
                     "that were held back as suspects now run normally",
                     worker_id,
                 )
-                self._excuse_all()
+                self._exempt_all()
 
-    def _excuse_all(self) -> None:
+    def _exempt_all(self) -> None:
         """Let all waiting suspects start together with other jobs."""
-        self._excused = set(self._waiting)
+        self._exempt = set(self._waiting)
         self._give_back()
 
     def _is_over(self, session: Session, trial: SuspectReservation) -> bool:

@@ -35,7 +35,7 @@ LaneKey = tuple[str, str]
 
 class RunTimes(Protocol):
     def known_s(self, queue: str, name: str) -> float | None: ...
-    def look(self) -> object:
+    def reload_if_due(self) -> object:
         """Refresh the run times in the background if they are out of date."""
 
 
@@ -47,25 +47,25 @@ class PreemptionCosts:
         self._state = state
         self.run_times: RunTimes | None = None
 
-    def look(self) -> None:
+    def reload_if_due(self) -> None:
         if self.run_times is not None:
-            self.run_times.look()
+            self.run_times.reload_if_due()
 
     def overtake_window_ms(self, lane: LaneKey, priority: float) -> int:
         return overtake_window_ms(self._usual_s(lane), priority)
 
     def prefer_new(self, group: JobGroup) -> bool | None:
         """Return whether new jobs should prefer preemptible workers, or None for no preference."""
-        self.look()
+        self.reload_if_due()
         spec = group.spec
         usual_s = self._usual_s((spec.queue, spec.name))
-        stake = PreemptionCost(usual_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
-        return prefers_preemptible(stake.height)
+        cost = PreemptionCost(usual_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
+        return prefers_preemptible(cost.height)
 
     def prefer_placed(self, job: Job, wants: Wants) -> bool | None:
-        """Like `prefer_new`, for a waiting job with requirements. If the job itself names the
-        preemptible label, that takes precedence."""
-        self.look()
+        """Do what `prefer_new` does, for a waiting job with requirements. If the job itself names
+        the preemptible label, that takes precedence."""
+        self.reload_if_due()
         if (PREEMPTIBLE, "false") in wants.prefers:
             return False  # Stable workers lack the label, so label matching would not find them.
         if any(name == PREEMPTIBLE for name, _ in (*wants.requires, *wants.avoids, *wants.prefers)):
@@ -100,7 +100,8 @@ class PreemptibleRebalancer:
     """One pass that rearranges shares between preemptible and stable workers."""
 
     def __init__(self, capacity: Capacity, sticky: Container[str]) -> None:
-        """Jobs of `sticky` queues have a home worker, and are never moved."""
+        """Set up the rebalancer. Jobs of `sticky` queues have a home worker, and are never
+        moved."""
         self._capacity = capacity
         self._sticky = sticky
         # Lanes known to have no free slot, on preemptible (True) and on stable (False) workers.
@@ -116,16 +117,16 @@ class PreemptibleRebalancer:
             if session.pool is not None:
                 some = preemptible if session.pool.is_preemptible else steady
                 some += self._given(session, jobs)
-        preemptible.sort(key=attrgetter("stake"), reverse=True)
-        steady.sort(key=attrgetter("stake"))
+        preemptible.sort(key=attrgetter("cost"), reverse=True)
+        steady.sort(key=attrgetter("cost"))
         others = deque(steady)
         for given in preemptible:
-            if prefers_preemptible(given.stake) is not False:
+            if prefers_preemptible(given.cost) is not False:
                 break
             if not self._move(given, is_preemptible=False):
                 self._swap(given, others)
         for given in steady:
-            if not prefers_preemptible(given.stake):
+            if not prefers_preemptible(given.cost):
                 break
             if given.job.id not in self._moved:
                 self._move(given, is_preemptible=True)
@@ -138,17 +139,17 @@ class PreemptibleRebalancer:
         return dealt
 
     def _given(self, session: Session, jobs: Sequence[Job]) -> Iterator[_Given]:
-        stakes, known = self._capacity.stakes, dict[int, float]()
-        any_awaited = stakes.any_awaited
+        costs, known = self._capacity.preemption_costs, dict[int, float]()
+        any_awaited = costs.any_awaited
         for job in jobs:
             if job.kind.spec.queue in self._sticky:
                 continue
             if job.extra is not None or job.failures or any_awaited:
-                yield _Given(stakes.of(job), session, job)
+                yield _Given(costs.of(job), session, job)
                 continue
             kind = id(job.kind)  # Jobs with the same spec share this object.
             if kind not in known:
-                known[kind] = stakes.of(job)
+                known[kind] = costs.of(job)
             yield _Given(known[kind], session, job)
 
     def _move(self, given: _Given, *, is_preemptible: bool) -> bool:
@@ -171,7 +172,7 @@ class PreemptibleRebalancer:
         """Swap the job with the one in `others` that has the lowest stake, if both workers can run
         both."""
         for place, other in enumerate(islice(others, CHANGES_TRIED)):
-            if other.stake >= given.stake:
+            if other.cost >= given.cost:
                 return
             if _serves(given.session, other.job) and _serves(other.session, given.job):
                 self._moved[given.job.id] = other.session
@@ -181,7 +182,7 @@ class PreemptibleRebalancer:
 
 
 class _Given(NamedTuple):
-    stake: float
+    cost: float
     session: Session
     job: Job
 

@@ -137,7 +137,7 @@ class Capacity:
         self._last = self._preemptible = 0  # Numbers of pools.
         self.has_last = False  # Whether any pool is deprioritised.
         self.is_mixed = False  # whether some workers are preemptible and others are not
-        self.stakes = PreemptionCosts(state)
+        self.preemption_costs = PreemptionCosts(state)
         # Workers whose credit or offer has grown since this was set to {}. None disables tracking.
         self.news: dict[Session, None] | None = None
 
@@ -230,7 +230,7 @@ class Capacity:
         return _most_free(some)[0] if some and not some[0].is_last else None
 
     def most_free(self, lane: tuple[str, str]) -> Session | None:
-        """The worker that `takers` would choose for one job of this lane."""
+        """Return the worker that `takers` would choose for one job of this lane."""
         pools = self._pools_serving(lane) if self.many is None else ()
         if len(pools) == 1:
             return pools[0].first()
@@ -241,7 +241,7 @@ class Capacity:
         """Return how long this lane's jobs let newer jobs overtake them on preemptible workers."""
         if all(pool.is_preemptible for pool in self._pools_serving(lane)):
             return 0
-        return self.stakes.overtake_window_ms(lane, priority)
+        return self.preemption_costs.overtake_window_ms(lane, priority)
 
     def takers(
         self, queue: str, name: str, count: int, jobs_max: int, takers_max: int,

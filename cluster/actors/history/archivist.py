@@ -127,7 +127,7 @@ class Archivist:
     def _count_workers(self) -> None:
         self._counts_workers = False
         state = self._raft.state
-        self._history.crews.add(state.now_ms, state.tables.workers.force.by_queues())
+        self._history.worker_counts.add(state.now_ms, state.tables.workers.force.by_queues())
 
     def _record_events(self, reported: list[tuple[str, ScheduleEvent]], index: int) -> None:
         """Record schedule events. Launches are skipped, because the jobs themselves record them."""

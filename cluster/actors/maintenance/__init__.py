@@ -2,6 +2,10 @@
 
 The package also holds diagnostics that change no state: divergence checks, warnings about a missing
 leader, and the log stream for `quorate rehearse`.
+
+`BackupScheduler` runs on every node, but only the leader writes full backups. `DeadLetterPruner`,
+`DeadStepPruner` and `Upgrader` run on the leader, and change the state only by proposing commands.
+The main diagnostics are `DivergenceCheck`, `LeaderWatch` and `LogFeed`.
 """
 
 from __future__ import annotations

@@ -86,11 +86,11 @@ class BackupScheduler(Actor):
 
     name = "keeper"
 
-    def __init__(self, raft: RaftState, source: Source, habits: BackupPolicy, clock: Clock) -> None:
+    def __init__(self, raft: RaftState, source: Source, policy: BackupPolicy, clock: Clock) -> None:
         super().__init__()
         self._raft = raft
         self._source = source
-        self._habits = habits
+        self._policy = policy
         self._clock = clock
         self._entries: list[Entry] = []
         self._entries_bytes = 0
@@ -103,12 +103,12 @@ class BackupScheduler(Actor):
         self._troubles = OngoingProblems(clock.monotonic_ms, lambda why: log.error("%s", why))
         self._began_ms = clock.monotonic_ms()
         self._moved_ms = self._began_ms  # When the folder last responded.
-        self._has_looked = False  # Whether listing the full backups was attempted.
+        self._has_listed = False  # Whether listing the full backups was attempted.
         # Until set, entries may be replays that an earlier process archived.
         self._has_kept = False
         self._gap_at = 0  # The last entry that is missing from the archived log.
         self._digest_before = raft.state.digest  # The digest before the first buffered entry.
-        self._look_at = self._send_at = self._not_before = self._follow_at = 0.0
+        self._check_at = self._send_at = self._not_before = self._follow_at = 0.0
         self._claims = {"folder": Claim(raft), "store": Claim(raft)}
         self._is_ours = False  # Whether the folder belongs to this cluster.
         self._asked_at = 0.0  # When the store was first contacted.
@@ -124,7 +124,7 @@ class BackupScheduler(Actor):
         )
         self.newest_index = 0
         self.newest_ms = 0
-        if habits.keeps_log:
+        if policy.keeps_log:
             raft.on_entry(self._note)
             raft.on_restored(self._begin_behind)
 
@@ -159,10 +159,10 @@ class BackupScheduler(Actor):
         time since this node started, or -1 before the first check."""
         if self.newest_ms:  # another node's clock may be ahead
             return max(0, self._clock.now_ms() - self.newest_ms) / 1000
-        return self._since_s(self._began_ms) if self._has_looked else -1.0
+        return self._since_s(self._began_ms) if self._has_listed else -1.0
 
-    def _since_s(self, moment_ms: int) -> float:
-        return (self._clock.monotonic_ms() - moment_ms) / 1000
+    def _since_s(self, at_ms: int) -> float:
+        return (self._clock.monotonic_ms() - at_ms) / 1000
 
     def _failing_s(self) -> float:
         """Return how long the longest-lasting backup problem has existed."""
@@ -175,23 +175,23 @@ class BackupScheduler(Actor):
 
     def _lateness(self) -> list[tuple[float, str]]:
         """Return (seconds late, warning) for each activity that can stall without an error."""
-        habits, age_s = self._habits, self._age_s()
+        policy, age_s = self._policy, self._age_s()
         silent_s = self._since_s(self._moved_ms)
         sending_s = self._since_s(self._sending_ms) if self._is_sending() else 0.0
         return [
             (
                 silent_s if silent_s > SILENT_S else 0.0,
-                f"{habits.folder} has not answered for {silent_s:.0f} s, so no backups "
+                f"{policy.folder} has not answered for {silent_s:.0f} s, so no backups "
                 "are being written: check the mount that it is on",
             ),
             (
-                max(0.0, age_s - 2 * (habits.every_s + RETRY_S)),
+                max(0.0, age_s - 2 * (policy.every_s + RETRY_S)),
                 f"the newest full backup is {age_s:.0f} s old, but one is due every "
-                f"{habits.every_s:.0f} s: see the leader's log for the reason",
+                f"{policy.every_s:.0f} s: see the leader's log for the reason",
             ),
             (
-                max(0.0, sending_s - max(SENDING_S, 2 * habits.store_every_s)),
-                f"an upload to {without_credentials(habits.store)} has been running for "
+                max(0.0, sending_s - max(SENDING_S, 2 * policy.store_every_s)),
+                f"an upload to {without_credentials(policy.store)} has been running for "
                 f"{sending_s:.0f} s without finishing: check whether the store responds",
             ),
         ]
@@ -217,21 +217,21 @@ class BackupScheduler(Actor):
         loop, backup_folder = asyncio.get_running_loop(), self._backup_folder()
         if backup_folder is None:
             return
-        looks = loop.time() >= self._look_at
-        if looks:
-            self._look_at = loop.time() + CHECK_INTERVAL_S
+        is_check_due = loop.time() >= self._check_at
+        if is_check_due:
+            self._check_at = loop.time() + CHECK_INTERVAL_S
             self._is_ours = await self._claimed(backup_folder, loop.time())
         if not self._is_ours:
             return
         if self._entries:
             await self._flush(backup_folder)
-        if self._habits.store and loop.time() >= self._send_at:
+        if self._policy.store and loop.time() >= self._send_at:
             if not self._is_sending():  # Upload in the background, so that archiving continues.
                 self._sending = asyncio.create_task(self._send(backup_folder))
                 self._sending_ms = self._clock.monotonic_ms()
                 self._asked_at = self._asked_at or loop.time()
-            self._send_at = loop.time() + self._habits.store_every_s
-        if looks and await self._look(backup_folder, loop.time()):
+            self._send_at = loop.time() + self._policy.store_every_s
+        if is_check_due and await self._back_up_if_due(backup_folder, loop.time()):
             self._send_at = 0.0
 
     def _is_sending(self) -> bool:
@@ -248,7 +248,7 @@ class BackupScheduler(Actor):
             log.error(
                 "while the node was stopping, its last Raft log entries could not be archived in "
                 "%s: %s",
-                self._habits.folder,
+                self._policy.folder,
                 why,
             )
 
@@ -264,7 +264,7 @@ class BackupScheduler(Actor):
 
     def _backup_folder(self) -> BackupFolder | None:
         if self._place is None and self._raft.consensus.cluster_id:
-            self._place = BackupFolder(self._habits.folder, backup_name(self._raft.consensus))
+            self._place = BackupFolder(self._policy.folder, backup_name(self._raft.consensus))
         return self._place
 
     def _is_superseded(self, backup_folder: BackupFolder) -> bool:
@@ -278,7 +278,7 @@ class BackupScheduler(Actor):
         kept, self._log, self._place, self._copies = self._log, None, None, None
         self._claims = {name: Claim(self._raft) for name in self._claims}
         self._is_ours = False
-        self._look_at = self._send_at = self._not_before = self._follow_at = self._asked_at = 0.0
+        self._check_at = self._send_at = self._not_before = self._follow_at = self._asked_at = 0.0
         self.newest_index = self.newest_ms = self._gap_at = 0
         if kept is not None:
             with contextlib.suppress(OSError):
@@ -288,7 +288,7 @@ class BackupScheduler(Actor):
         try:
             is_ours = await self._claim("folder", backup_folder)
         except (BackupError, OSError) as error:
-            self._has_looked = True
+            self._has_listed = True
             if self._raft.is_leader and now_s >= self._not_before:
                 self._count_failure(now_s)
             self._troubles.met(
@@ -300,12 +300,12 @@ class BackupScheduler(Actor):
 
     def _why(self, error: BackupError | OSError) -> str:
         if isinstance(error, OSError):
-            return f"{self._habits.folder}: {describe_with_fix(error)}"
+            return f"{self._policy.folder}: {describe_with_fix(error)}"
         return str(error)
 
     async def _claim(self, what: str, place: MarkedFolder) -> bool:
         claim = self._claims[what]
-        is_ours = await claim.look(place)
+        is_ours = await claim.verify(place)
         if claim.refusal:
             self._troubles.met(
                 what,
@@ -328,7 +328,7 @@ class BackupScheduler(Actor):
         self._entries, self._entries_bytes = [], 0
         try:
             if not self._has_kept:
-                await self._look_for_a_gap(backup_folder, entries[0][0])
+                await self._detect_gap(backup_folder, entries[0][0])
             await apart(partial(self._log.append, entries))
         except OSError as error:
             self._troubles.met(
@@ -341,7 +341,7 @@ class BackupScheduler(Actor):
         self._has_kept = True
         self.counts["log_entries_kept"] += len(entries)
 
-    async def _look_for_a_gap(self, backup_folder: BackupFolder, first: int) -> None:
+    async def _detect_gap(self, backup_folder: BackupFolder, first: int) -> None:
         """Detect a gap between the archived log and entry `first`. Raises OSError.
 
         If all nodes crashed at once, the snapshot may be ahead of the archive. Digests are compared
@@ -353,7 +353,7 @@ class BackupScheduler(Actor):
 
     # -- whole backups ---------------------------------------------------------------------------
 
-    async def _look(self, backup_folder: BackupFolder, now_s: float) -> bool:
+    async def _back_up_if_due(self, backup_folder: BackupFolder, now_s: float) -> bool:
         """On the leader, write a full backup if one is due, and return whether it was written.
         Followers only refresh the backup age that they report."""
         leads = self._raft.is_leader
@@ -364,7 +364,7 @@ class BackupScheduler(Actor):
         self._follow_at = now_s + RETRY_S
         try:
             newest = await self._newest(backup_folder)
-            self._has_looked = True
+            self._has_listed = True
             if newest[1]:
                 self.newest_index, self.newest_ms = newest
             if await self._is_enough(backup_folder, *newest):  # another node may have written it
@@ -401,16 +401,16 @@ class BackupScheduler(Actor):
         that backup and the log are worth more. If the leader has history that the backup lacks, it
         does not wait.
         """
-        habits = self._habits
-        every_ms, age_ms = habits.every_s * 1000, self._clock.now_ms() - created_ms
+        policy = self._policy
+        every_ms, age_ms = policy.every_s * 1000, self._clock.now_ms() - created_ms
         is_young = age_ms < every_ms
-        if index < self._gap_at or not (index and habits.with_history and self._raft.is_leader):
+        if index < self._gap_at or not (index and policy.with_history and self._raft.is_leader):
             return is_young and index >= self._gap_at
         has = await apart(partial(self._held_in, backup_folder, index, created_ms))
         own = [*between(index, self._source.history.lacking(index))]
         if has is None or is_young:
             return is_young and not (has is not None and without(own, has))
-        return habits.keeps_log and age_ms < 2 * every_ms and bool(without(has, own))
+        return policy.keeps_log and age_ms < 2 * every_ms and bool(without(has, own))
 
     def _held_in(
         self, backup_folder: BackupFolder, index: int, created_ms: int
@@ -427,8 +427,8 @@ class BackupScheduler(Actor):
     def _awaits_store_listing(self, now_s: float) -> bool:
         """Return whether to wait for the store's list of backups, which may be newer than the local
         folder's. The wait is limited to RETRY_S."""
-        is_told = self._copies is not None and self._copies.is_listed
-        return self._is_sending() and not is_told and now_s - self._asked_at < RETRY_S
+        has_listing = self._copies is not None and self._copies.is_listed
+        return self._is_sending() and not has_listing and now_s - self._asked_at < RETRY_S
 
     def _count_failure(self, now_s: float) -> None:
         self.counts["backups_failed"] += 1
@@ -449,14 +449,14 @@ class BackupScheduler(Actor):
             task.cancel()
 
     async def _back_up(self, backup_folder: BackupFolder) -> None:
-        now_ms, habits = self._clock.now_ms(), self._habits
+        now_ms, policy = self._clock.now_ms(), self._policy
         await apart(backup_folder.prepare)
-        taken = await take(self._source, self._raft.state, now_ms, with_history=habits.with_history)
+        taken = await take(self._source, self._raft.state, now_ms, with_history=policy.with_history)
         index = taken.manifest.index
         await apart(partial(write_file, taken, backup_folder.path_for(index, now_ms)))
         self.newest_index, self.newest_ms = index, now_ms
         self.counts["backups_written"] += 1
-        gone = await apart(partial(backup_folder.prune, habits.keep))
+        gone = await apart(partial(backup_folder.prune, policy.keep))
         self._troubles.over("backup")
         log.info("backup at log index %d written; %d old files removed", index, len(gone))
 
@@ -471,13 +471,13 @@ class BackupScheduler(Actor):
             if not await self._claim("store", copies.store):
                 return
             await apart(lambda: copies.send(backup_folder.folder))
-            leads, keep = self._raft.is_leader, self._habits.keep
+            leads, keep = self._raft.is_leader, self._policy.keep
             await apart(lambda: copies.prune(backup_folder.folder, keep, leads=leads))
             self._troubles.over("sending")
         except Exception as error:  # Each storage library raises its own exceptions.
             self._is_connected = False
             self.counts["store_failures"] += 1
-            store = without_credentials(self._habits.store)
+            store = without_credentials(self._policy.store)
             self._troubles.met(
                 "sending",
                 f"backups cannot be uploaded to {store}: {reason(error)}; check the "
@@ -488,7 +488,7 @@ class BackupScheduler(Actor):
         """Return the store's client. Reconnect after a failure, because a library may keep a dead
         connection."""
         if self._copies is None or not self._is_connected:
-            address = f"{self._habits.store.rstrip('/')}/{backup_folder.folder.name}"
+            address = f"{self._policy.store.rstrip('/')}/{backup_folder.folder.name}"
             store = await apart(lambda: Store(address))  # This blocks if the host is down.
             self._copies = self._copies or Copies(store)
             self._copies.store = store
@@ -503,7 +503,7 @@ class _Found(NamedTuple):
 
 class Claim:
     """Checks that one backup destination belongs to this cluster (see
-    `cluster.backup.folder_ownership`). Write or delete there only right after `look` has returned
+    `cluster.backup.folder_ownership`). Write or delete there only right after `verify` has returned
     True.
 
     The destination's contents are compared with the entries that this node has applied. The node
@@ -521,7 +521,7 @@ class Claim:
         self._refused: _Found | None = None
         self.refusal = ""
 
-    async def look(self, place: MarkedFolder) -> bool:
+    async def verify(self, place: MarkedFolder) -> bool:
         """Return whether the destination is this cluster's. If so, update its owner mark where
         needed. Errors from the destination propagate."""
         found = await apart(lambda: self._find(place))

@@ -62,7 +62,7 @@ class DeadLetterPruner(Actor):
         if not self._active or failed == self._failed_seen:
             return
         self._failed_seen = failed
-        for finished, _ in effects.jobs_finished.alike():
+        for finished, _ in effects.jobs_finished.similar_runs():
             if finished.job.state == lifecycle.FAILED:
                 self._touched.add(finished.job.kind.spec.queue)
         self.tell("look")

@@ -72,7 +72,7 @@ class DeadStepPruner(Actor):
             )  # fmt: skip
 
     def _surplus(self, kept_bytes: float) -> list[int]:
-        """The next dead letters to drop."""
+        """Return the next dead letters to drop."""
         tables = self._raft.state.tables
         by_job = tables.functions.by_job
         rows: dict[str, list[Function]] = {}  # by tenant, the newest first

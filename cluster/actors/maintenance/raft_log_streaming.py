@@ -79,7 +79,7 @@ class LogFeed:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     await self._news.wait()
-        await self._raft.whole()
+        await self._raft.between_entries()
         records, size = [], 0
         while size < TURN_BYTES and (self._known or self._new):
             if self._known:

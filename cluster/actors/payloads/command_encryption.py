@@ -77,7 +77,7 @@ AWAITS_KEY = "the leader lacks the encryption key of this job's tenant: see the 
 Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
 Group = TypeVar("Group", bound=JobGroup)
 Row = TypeVar("Row", bound=Struct)
-NOBODYS = DiscardingEnvelopes()
+DISCARDING_ENVELOPES = DiscardingEnvelopes()
 DECLARED = {
     command: fields
     for resource_type in RESOURCE_TYPES
@@ -114,7 +114,7 @@ class Sealer:
         return self.data_keys.is_on
 
     def command(self, command: c.Command) -> c.Command:
-        """The command as it may be written to the log. Raises KeyMissing."""
+        """Return the command as it may be written to the log. Raises KeyMissing."""
         seal = _SEALS.get(type(command))
         return command if seal is None else cast(c.Command, seal(self, command))
 
@@ -208,7 +208,7 @@ class Sealer:
 
     def _answer(self, command: AnswerQuestion) -> AnswerQuestion:
         row = self._tables.functions.questions.find(command.question_id)
-        envelopes = NOBODYS if row is None else self.data_keys.sealing(row.queue)
+        envelopes = DISCARDING_ENVELOPES if row is None else self.data_keys.sealing(row.queue)
         return replace(command, value=_value(envelopes, command.value))
 
     def _message(self, command: SendMessage) -> SendMessage:
@@ -374,7 +374,7 @@ class Sealer:
 
     def _of_job(self, job_id: int) -> Envelopes | None:
         queue = self._queue(job_id)
-        return NOBODYS if queue is None else self.data_keys.sealing(queue)
+        return DISCARDING_ENVELOPES if queue is None else self.data_keys.sealing(queue)
 
     def _output(
         self, job_id: int, envelopes: Envelopes | None, output: bytes | None
@@ -410,8 +410,8 @@ def _sealed(envelopes: Envelopes | None, content: Any) -> Any:
 
 
 def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
-    """The row with its sealed fields decrypted, for the node's own use. Only the envelopes of this
-    tenant are opened, or those of all tenants if it is "". Raises KeyMissing."""
+    """Return the row with its sealed fields decrypted, for the node's own use. Only the envelopes
+    of this tenant are opened, or those of all tenants if it is "". Raises KeyMissing."""
     if not data_keys.is_on:
         return row
 
@@ -434,7 +434,8 @@ class _Placed(Struct):
 
 
 def queues_in(definition: bytes) -> list[str]:
-    """The queues that the job of a rule or hook names, including those of its follow-up jobs."""
+    """Return the queues that the job of a rule or hook names, including those of its follow-up
+    jobs."""
     jobs = [msgspec.json.decode(definition, type=_Placed)]
     for job in jobs:
         jobs += filter(None, (job.on_success, job.on_failure))

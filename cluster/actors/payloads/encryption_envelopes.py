@@ -70,8 +70,8 @@ class Envelopes:
         return text if text in (b"", ABSENT, NULL) else b'"%b"' % self._box(VALUE, text)
 
     def items(self, text: bytes) -> bytes:
-        """Like `value`, but encrypt each item of a list separately, so that a workflow can iterate
-        over it."""
+        """Encrypt like `value`, but each item of a list separately, so that a workflow can iterate
+        over the list."""
         try:
             return b"[%b]" % b",".join(self.value(bytes(item)) for item in _items(text))
         except (msgspec.DecodeError, RecursionError):

@@ -37,7 +37,7 @@ class TenantsMixed(Exception):
 
 
 def tenant_of(name: str) -> str:
-    """The tenant that a queue or event belongs to."""
+    """Return the tenant that a queue or event belongs to."""
     tenant, dot, _ = name.partition(".")
     return tenant if dot else NO_TENANT
 

@@ -39,7 +39,8 @@ class CommitDelay:
         return True
 
     def take(self) -> int:
-        """An entry is being built. Returns the number of its submissions."""
+        """Returns the number of submissions for the entry that is being built, and reset that
+        count."""
         if self._expected:
             self._expected = 0
             self._skip = self._backoff = min(2 * self._backoff + 1, SKIPPED_MAX)

@@ -57,7 +57,7 @@ class Caller(Protocol):
 
     def on_applied(self, result: Result, /) -> None: ...
     def failed(self, error: Exception, /) -> None:
-        """The proposal failed. After NotLeader or Overloaded it is not in the log. After
+        """Handle a failed proposal. After NotLeader or Overloaded it is not in the log. After
         OutcomeUnknown it may be."""
 
 
@@ -166,8 +166,8 @@ class Proposer:
         self._added()
 
     def propose_late(self, late: LateCommands) -> None:
-        """Like `propose_together`, but the commands are built when their entry is built. The caller
-        must encrypt their payloads."""
+        """Propose like `propose_together`, but build the commands only when their entry is built.
+        The caller must encrypt their payloads."""
         self._require_place()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
         self._put(QueuedCommands(late, [], [], 0, deadline))
@@ -209,7 +209,7 @@ class Proposer:
             self._expiry = loop.call_later(QUEUE_WAIT_S, self._expire)
 
     def count_submission(self) -> None:
-        """A client's submission has joined the commands that wait. See `commit_delay`."""
+        """Count a client's submission that has joined the waiting commands. See `commit_delay`."""
         if self._delay.arrived() and self._next_pump is not None and not self._in_flight:
             self._next_pump.cancel()
             self._next_pump = asyncio.get_running_loop().call_soon(self._pump)

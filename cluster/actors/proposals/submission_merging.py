@@ -29,18 +29,18 @@ if TYPE_CHECKING:
 GATHERED_JOBS_MAX = 500
 GATHERED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
-FEW_JOBS = 20
+MERGEABLE_JOBS_MAX = 20
 
 
 def may_gather(group: JobGroup) -> bool:
     """Return whether a group may share a command. Groups with unique keys need their own results,
     and large groups gain nothing."""
     is_plain = type(group) is JobGroup and group.unique_keys is None
-    return is_plain and len(group.payloads) <= FEW_JOBS
+    return is_plain and len(group.payloads) <= MERGEABLE_JOBS_MAX
 
 
 def _is_single(command: SubmitJobs) -> bool:
-    """Whether the command submits exactly one job, and that job has no unique key."""
+    """Return whether the command submits exactly one job, and that job has no unique key."""
     if len(command.groups) != 1:
         return False
     group = command.groups[0]

@@ -67,8 +67,8 @@ class Planner:
     async def preview(
         self, plan: Plan, schedule_id: str, after_ms: int, count: int, omitted: bool = False
     ) -> tuple[list[Occurrence | Omitted], bool]:
-        """The next `count` occurrences after a moment, and whether there are no more. With
-        `omitted`, occurrences that the plan's exceptions take out are listed and counted as
+        """Return the next `count` occurrences after a given time, and whether there are no more.
+        With `omitted`, occurrences that the plan's exceptions take out are listed and counted as
         well."""
         slices, found = Slices(self._clock), list[Occurrence | Omitted]()
         coming = walk_in_steps(plan, schedule_id, after_ms, self.calendars, jumps=not omitted)

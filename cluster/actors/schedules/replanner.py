@@ -90,17 +90,17 @@ class Replanner(Actor):
 
     async def _follow(self, change: Change) -> None:
         basis, known = self._basis(), self._raft.state.releases
-        looked_at = 0
+        scanned = 0
         if change:
-            looked_at = await self._replan_all(change)
-        if looked_at and change.calendars:
+            scanned = await self._replan_all(change)
+        if scanned and change.calendars:
             await asyncio.sleep(RECHECK_S)
             await self._replan_all(change)
         await self._proposer.propose(SetReleases(basis.text))
-        if looked_at:
+        if scanned:
             log.warning(
                 "recomputed the next run of %d of %d schedules with %s (before: %s)",
-                self._replanned, looked_at, basis.text, known or "unknown",
+                self._replanned, scanned, basis.text, known or "unknown",
             )  # fmt: skip
         self._replanned = 0
 
@@ -136,12 +136,12 @@ class Replanner(Actor):
 
     async def _replan_all(self, change: Change) -> int:
         """Replan all schedules that the change affects, and return their number."""
-        slices, looked_at, due = Slices(self._clock), 0, list[str]()
+        slices, scanned, due = Slices(self._clock), 0, list[str]()
         for schedule_id in self._ids(change):
             await slices.step()
             row = self._row(schedule_id)
             if row is not None and change.concerns(row.plan):
-                looked_at += 1
+                scanned += 1
                 if not await self._replan(row, change, slices):
                     due.append(schedule_id)
         while due:
@@ -150,7 +150,7 @@ class Replanner(Actor):
             rows = [row for schedule_id in due if (row := self._row(schedule_id)) is not None]
             due = [row.id for row in rows if not await self._replan(row, change, slices)]
         await self._await_proposals()
-        return looked_at
+        return scanned
 
     def _ids(self, change: Change) -> Iterator[str]:
         """Yield the ids of schedules that the change may affect. Tolerates concurrent changes."""

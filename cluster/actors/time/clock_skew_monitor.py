@@ -98,8 +98,8 @@ class ClockWatch(Actor):
         )
 
     def _is_alone(self) -> bool:
-        """Whether there is no other clock to compare with: a single node, or all nodes on one
-        host."""
+        """Return whether there is no other clock to compare with: a single node, or all nodes on
+        one host."""
         return self.peers.is_one_host(self._raft.node_id, self._raft.voters())
 
     # -- a round ---------------------------------------------------------------------------------

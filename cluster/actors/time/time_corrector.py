@@ -109,9 +109,9 @@ class TimeCorrector(Actor):
         shift, jobs = Shift(found.from_ms, found.to_ms), state.tables.jobs
         waiting_again = moved = 0
         for entry in list(jobs.entries()):
-            fate = judge(entry, shift)
-            waiting_again += fate.waits_again * entry.live
-            moved += fate.moves * entry.live
+            verdict = judge(entry, shift)
+            waiting_again += verdict.waits_again * entry.live
+            moved += verdict.moves * entry.live
             await slices.step()
         rows = state.tables.schedules.values()
         schedules = sum(row.accounted_ms > found.to_ms for row in rows)

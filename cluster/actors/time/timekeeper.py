@@ -31,7 +31,8 @@ class Timekeeper(Actor):
         clock: Clock,
         with_tick: Callable[[], None] = lambda: None,
     ) -> None:
-        """`with_tick` proposes further commands for the entry that advances the time."""
+        """Set up the timekeeper. `with_tick` proposes further commands for the entry that advances
+        the time."""
         super().__init__()
         self._with_tick = with_tick
         self._raft = raft

@@ -129,7 +129,7 @@ class TraceExporter(Actor):
             if self._is_failing:
                 self._is_failing = False
                 log.info("the collector accepts traces again, so the export of traces has resumed")
-            self._look_for_refused(answer)
+            self._log_rejected_spans(answer)
         for each in some:
             if self._ended and self._ended[0] is each:  # Otherwise the full buffer has dropped it.
                 self._ended.popleft()
@@ -149,7 +149,7 @@ class TraceExporter(Actor):
             log.warning("traces cannot be exported, %s", what)
         self._is_failing = True
 
-    def _look_for_refused(self, answer: Answer) -> None:
+    def _log_rejected_spans(self, answer: Answer) -> None:
         """Log once if the collector accepts a request, but rejects some spans or sends a
         warning."""
         try:

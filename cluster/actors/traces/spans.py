@@ -41,11 +41,11 @@ def spans_of(finished: Finished, seed: str) -> Iterator[Span]:
     spec, status = job.kind.spec, lifecycle.STATUS[job.state]
     about = {"system": "quorate", "queue": spec.queue, "job": str(job.id), "task": spec.name}
     error = finished.error_type if job.state == lifecycle.FAILED else ""
-    whole = {**about, "status": status, "error": error}
+    attributes = {**about, "status": status, "error": error}
     if extra is not None:
-        whole["schedule"] = extra.schedule_id
+        attributes["schedule"] = extra.schedule_id
     yield _span(
-        seed, job.id, JOB, spec.name, INTERNAL, job.created_ms, finished.finished_ms, whole,
+        seed, job.id, JOB, spec.name, INTERNAL, job.created_ms, finished.finished_ms, attributes,
         finished.error_message,
     )  # fmt: skip
     free_ms = job.created_ms

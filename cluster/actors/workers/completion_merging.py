@@ -35,10 +35,11 @@ class ReportCallback(Protocol):
     """A callback for the outcome of a report. It is called exactly once, after `add` returns."""
 
     def on_applied(self, refused: list[int], /) -> None:
-        """The successes were committed, except for the job ids in `refused`, which were stale."""
+        """Handle the commit of the successes. The job ids in `refused` were stale and are
+        excluded."""
 
     def failed(self, error: Exception, /) -> None:
-        """The report failed. After NotLeader or Overloaded it is not in the log. After
+        """Handle a failed report. After NotLeader or Overloaded it is not in the log. After
         OutcomeUnknown it may be."""
 
 
@@ -226,7 +227,7 @@ def _column(
     """Concatenate one column of all reports. Return None if no report has that column."""
     if not any(columns):
         return None
-    whole: list[T | None] = []
+    combined: list[T | None] = []
     for ids, column in zip(jobs, columns, strict=True):
-        whole += column if column is not None else [None] * len(ids)
-    return whole
+        combined += column if column is not None else [None] * len(ids)
+    return combined

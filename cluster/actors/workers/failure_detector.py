@@ -76,7 +76,7 @@ class Detector(Actor):
         self._stopping.clear()
         self._await_end(self._raft.state.tables.stopping.by_job)
         for session in self._registry.sessions.values():
-            session.look_slot = None
+            session.check_slot = None
             self._schedule_check(session)
         self._round()
         await self._adopt_workers()
@@ -333,9 +333,9 @@ class LivenessTimers:
     def schedule(self, session: Session, due_ms: int) -> None:
         """Schedule a check at or just after `due_ms`, unless an earlier check is scheduled."""
         slot = max(-(-due_ms // WHEEL_SLOT_MS), self._next)
-        if session.look_slot is not None and self._next <= session.look_slot <= slot:
+        if session.check_slot is not None and self._next <= session.check_slot <= slot:
             return
-        session.look_slot = slot
+        session.check_slot = slot
         self._slots.setdefault(slot, []).append(session)
 
     def due(self, now_ms: int) -> list[Session]:
@@ -344,8 +344,8 @@ class LivenessTimers:
         last = now_ms // WHEEL_SLOT_MS
         while self._next <= last:
             for session in self._slots.pop(self._next, ()):
-                if session.look_slot == self._next:  # Otherwise it has moved to an earlier slot.
-                    session.look_slot = None
+                if session.check_slot == self._next:  # Otherwise it has moved to an earlier slot.
+                    session.check_slot = None
                     found.append(session)
             self._next += 1
         return found

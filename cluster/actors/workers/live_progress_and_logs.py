@@ -48,7 +48,7 @@ class LiveJobOutput:
         self.awaited: dict[int, dict[Awaited, Sequence[str]]] = {}
         self.keeping = set[int]()
         self.waiting = WaitingHolders(self.awaited)
-        self.pieces = StreamBuffers(raft)
+        self.streams = StreamBuffers(raft)
         raft.on_effects(self._on_effects, "jobs_finished", "jobs_ready")
         raft.on_effects(lambda effects, index: self.waiting.forget(), "limits_changed")
         raft.on_restored(self._on_restored)

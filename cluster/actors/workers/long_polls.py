@@ -28,7 +28,7 @@ class HeartbeatResponse(NamedTuple):
     gone: Attempts  # Attempts to stop without a report.
     stopping: Attempts  # Attempts to stop and report.
     drains: bool
-    tells_again: bool  # A new leader asks the worker to resend its jobs' live output.
+    must_resend: bool  # A new leader asks the worker to resend its jobs' live output.
     woken: Attempts  # Attempts whose durable function has a wait that ended.
 
 
@@ -69,7 +69,7 @@ class PollSink:
     def send_drain(self) -> None:
         """Do nothing, because the next heartbeat response tells the worker to drain."""
 
-    def heard(self) -> None:
+    def note_activity(self) -> None:
         """Does nothing, as nothing here waits for heartbeats."""
 
     def close_moved(self, leader_http: str | None) -> None:
@@ -197,12 +197,12 @@ class PollingWorkers:
             asked.update(part)
             await slices.step()
         stopping = [each for each in running if each in asked and each[0] not in cancelled]
-        tells_again, sink.is_new_leader = sink.is_new_leader, False
+        must_resend, sink.is_new_leader = sink.is_new_leader, False
         # Repeat wake-ups for one TTL, because responses may be lost. After that the worker is lost
         # too.
         since_ms = self._raft.state.now_ms - self._ttl_ms
         woken = [(i, a) for i, a in running if functions.is_woken(i, since_ms)]
-        return HeartbeatResponse(gone, stopping, row is None or row.draining, tells_again, woken)
+        return HeartbeatResponse(gone, stopping, row is None or row.draining, must_resend, woken)
 
     async def _release_cancelled(
         self, worker_id: int, sink: PollSink, claimed: set[tuple[int, int]]

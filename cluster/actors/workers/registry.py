@@ -89,7 +89,8 @@ class WorkerRegistry:
         reconnect_grace_ms: int,
         rng: random.Random | None = None,
     ) -> None:
-        """`rng` generates retry jitter. Simulations pass a seeded generator."""
+        """Set up the worker registry. `rng` generates retry jitter. Simulations pass a seeded
+        generator."""
         self.sessions: dict[int, Session] = {}
         self.capacity = Capacity(lambda: raft.state)
         self.completions = Completions(raft, proposer)
@@ -243,7 +244,7 @@ class WorkerRegistry:
         self.capacity.dismiss(session)  # A blocked worker would not read new jobs.
         self._deprioritiser.deprioritise(session)
         if session.sink is not None:
-            session.sink.heard()
+            session.sink.note_activity()
         return True
 
     def blocked_seconds(self, worker_id: int) -> float | None:
@@ -573,8 +574,9 @@ class Deprioritiser:
     """
 
     def __init__(self, failures: dict[int, int], follow: Callable[[Session], None]) -> None:
-        """`failures` counts consecutive failures by worker id, and is reset elsewhere on a success.
-        `follow` is called with a session whose priority has changed."""
+        """Set up the tracking of failing workers. `failures` counts consecutive failures by worker
+        id, and is reset elsewhere on a success. `follow` is called with a session whose priority
+        has changed."""
         self._failures = failures
         self._follow = follow
 

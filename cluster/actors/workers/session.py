@@ -23,6 +23,7 @@ class Session:
     __slots__ = (
         "_credit",
         "blocked_seconds",
+        "check_slot",
         "connected_ms",
         "draining",
         "gone_since_ms",
@@ -31,7 +32,6 @@ class Session:
         "is_kept",
         "is_last",
         "key_id",
-        "look_slot",
         "over",
         "polls",
         "pool",
@@ -50,7 +50,7 @@ class Session:
         self.seen_ms = now_ms
         self.gone_since_ms = now_ms if sink is None else 0
         self.grace_ms = grace_ms
-        self.look_slot: int | None = None  # see `Watch`
+        self.check_slot: int | None = None  # see `Watch`
         self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.
         self.is_kept = False  # Reserved for a single job. See `Quarantine`.
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.

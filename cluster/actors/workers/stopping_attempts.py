@@ -12,7 +12,7 @@ AT_ONCE = 2_000
 
 
 def is_stopping(job: Job) -> bool:
-    """Whether a running job was asked to stop."""
+    """Return whether a running job was asked to stop."""
     return job.extra is not None and job.extra.stop_by_ms > 0
 
 

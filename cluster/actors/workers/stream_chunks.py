@@ -71,11 +71,11 @@ class Part(Struct):
 class BufferedStream:
     """The buffered stream of one job."""
 
-    def __init__(self, *, is_whole: bool) -> None:
+    def __init__(self, *, is_complete: bool) -> None:
         self.last = START
         self.over = 0  # The latest attempt whose stream is complete.
         self.size = 0
-        self.is_whole = is_whole  # Whether this leader has seen the stream from its start.
+        self.is_complete = is_complete  # Whether this leader has seen the stream from its start.
         self.attempt = 0  # The latest attempt that has streamed while it was running.
         self.streamed: dict[bytes, int] = {}  # Its steps; see `interrupted_steps`.
         self._parts: list[Part] = []
@@ -96,7 +96,7 @@ class BufferedStream:
         texts = item.pieces[max(known + 1 - item.number, 0) :]
         if item.restarts:
             if item.number > known:
-                is_news = item.step in self._steps or not self.is_whole
+                is_news = item.step in self._steps or not self.is_complete
                 self._steps.discard(item.step)
                 others = tuple(step for step in interrupted if step in self._steps)
                 self._steps.difference_update(others)
@@ -305,8 +305,8 @@ class StreamBuffers:
         if len(self._sent) >= JOBS_MAX:
             self._forget(next(iter(self._sent)))
         job = self._raft.state.tables.jobs.get(key) if isinstance(key, int) else None
-        is_whole = job is not None and job.created_ms >= self._leads_since_ms
-        self._sent[key] = sent = BufferedStream(is_whole=is_whole)
+        is_complete = job is not None and job.created_ms >= self._leads_since_ms
+        self._sent[key] = sent = BufferedStream(is_complete=is_complete)
         if job is None:
             self._keep_a_while(key)
         return sent

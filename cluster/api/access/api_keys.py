@@ -79,7 +79,8 @@ def _given_queues(row: Key) -> tuple[str, ...]:
 
 
 def _is_for(row: Key) -> bool:
-    """Whether the caller manages this key. A tenant's admin manages only that tenant's keys."""
+    """Returns whether the caller manages this key. A tenant's admin manages only that tenant's
+    keys."""
     return WHO.get().tenant in ("", row.tenant)
 
 
@@ -102,7 +103,7 @@ def require_on(services: Services) -> None:
     "GET",
     "/v1/access",
     "Show whether access control is on, and describe the caller's key",
-    need=OPEN._replace(tells_who=True),
+    need=OPEN._replace(identifies_caller=True),
 )
 async def get_access(call: Call[None, Query]) -> AccessView:
     services = call.services

@@ -21,7 +21,14 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.api.access.expired_key_disconnect import close_when_key_ends, is_long_lived
 from cluster.api.access.payload_redaction import without_payloads
-from cluster.api.access.principals import ANYBODY, STRANGER, WHO, Keyring, Principal, credential_in
+from cluster.api.access.principals import (
+    ANYBODY,
+    UNAUTHENTICATED,
+    WHO,
+    Keyring,
+    Principal,
+    credential_in,
+)
 from cluster.api.access.queue_scope import require_schedule
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.role_permissions import Need
@@ -194,7 +201,7 @@ class Guard:
             raise keys_changed()
 
     async def _refuse(self, request: web.Request, who: Principal, need: Need) -> NoReturn:
-        if who == STRANGER and "work" in need.rights:
+        if who == UNAUTHENTICATED and "work" in need.rights:
             # Workers of earlier releases retry immediately and forever.
             await self._keyless.met(request.remote or "")
         raise _refusal(who, need)
@@ -216,9 +223,9 @@ class Guard:
             return keyring.guest(or_ended=has_ended)
         who = keyring.find(credential, or_ended=need.finishes)
         if who is None and need.is_open:
-            if need.tells_who:  # The response would reveal whether a guess was right.
+            if need.identifies_caller:  # The response would reveal whether a guess was right.
                 await self._guesses.met(request.remote or "")
-            return STRANGER
+            return UNAUTHENTICATED
         if who is None:
             await self._catch_up_with_keys()
             who = self._keyring.find(credential, or_ended=need.finishes)
@@ -253,8 +260,8 @@ class Guard:
         )
 
     def _reports_old(self, request: web.Request) -> bool:
-        """Whether the request concerns a job that was assigned before the grace period ended. A
-        polling worker without a key may finish its jobs, as a connected worker may."""
+        """Returns whether the request concerns a job that was assigned before the grace period
+        ended. A polling worker without a key may finish its jobs, as a connected worker may."""
         state = self._services.raft.state
         opening = views.opening(state)
         if opening is None or self._services.clock.now_ms() < opening.grace_until_ms:
@@ -284,12 +291,12 @@ def access_state(request: web.Request, services: Services) -> State:
 
 
 def _is_checked_only_here(served: object, request: web.Request) -> TypeGuard[EndpointHandler]:
-    """Whether the response depends on the caller's key, and comes from this node's state as it is.
-    The leader checks forwarded requests, and `check_again` checks linearizable reads."""
+    """Returns whether the response depends on the caller's key, and comes from this node's state as
+    it is. The leader checks forwarded requests, and `check_again` checks linearizable reads."""
     if not isinstance(served, EndpointHandler):
         return False
     endpoint, need = served.endpoint, served.endpoint.need
-    if need.is_open and not need.tells_who and endpoint.path != "/readyz":
+    if need.is_open and not need.identifies_caller and endpoint.path != "/readyz":
         return False
     return endpoint.local or endpoint.level_of(request) == "stale"
 
@@ -318,7 +325,7 @@ def _unauthorized(detail: str) -> ProblemError:
 
 
 def _refusal(who: Principal, need: Need) -> ProblemError:
-    if who == STRANGER:
+    if who == UNAUTHENTICATED:
         return _unauthorized(
             "this cluster requires an API key: set QUORATE_KEY, or send the key as "
             "Authorization: Bearer"

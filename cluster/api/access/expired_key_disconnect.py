@@ -17,7 +17,7 @@ CHECK_INTERVAL_S = 0.5
 
 
 def is_long_lived(endpoint: Endpoint) -> bool:
-    """Whether requests to this endpoint must be closed when their key ends. Writes run to
+    """Returns whether requests to this endpoint must be closed when their key ends. Writes run to
     completion. Worker streams check their key themselves, because running jobs outlive the key."""
     return endpoint.for_client or (endpoint.method == "GET" and not endpoint.upgrade)
 

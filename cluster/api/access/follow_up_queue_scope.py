@@ -25,7 +25,8 @@ from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkfl
 
 
 def follow_up_queues(work: object) -> Iterator[str]:
-    """The queues of all follow-up jobs, at any depth, of a job, a schedule or a workflow step."""
+    """Yields the queues of all follow-up jobs, at any depth, of a job, a schedule or a workflow
+    step."""
     for field in ("on_success", "on_failure", "undo"):
         follow_up: Callback | None = getattr(work, field, None)
         if follow_up is not None:

@@ -95,15 +95,15 @@ class Issuers:
 
     async def redeem(self, sign_on: SignOn, secret: str, fields: Mapping[str, str]) -> str:
         """Exchanges a browser's authorization code for an ID token. Raises ProblemError."""
-        told = await self.metadata_of(sign_on)
+        metadata = await self.metadata_of(sign_on)
         form = {"grant_type": "authorization_code", "client_id": sign_on.client_id, **fields}
         headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        if secret and told.takes_secret_in_form:
+        if secret and metadata.takes_secret_in_form:
             form["client_secret"] = secret
         elif secret:  # RFC 6749, 2.3.1: both are encoded as in a form before they are joined
             pair = f"{quote_plus(sign_on.client_id)}:{quote_plus(secret)}"
             headers["Authorization"] = f"Basic {b64encode(pair.encode()).decode()}"
-        answer = await self._ask("POST", told.token_endpoint, urlencode(form).encode(), headers)
+        answer = await self._ask("POST", metadata.token_endpoint, urlencode(form).encode(), headers)
         if answer.status != 200:
             raise refused(
                 f"{sign_on.issuer} gave no token (status {answer.status}): sign on again. "
@@ -122,17 +122,17 @@ class Issuers:
             if known is not None and loop.time() - known.since_s < fresh_s:
                 return known
             url = issuer.rstrip("/") + "/.well-known/openid-configuration"
-            told = _read(await self._ask("GET", url), IssuerMetadata, issuer)
-            if told.issuer != issuer:
+            metadata = _read(await self._ask("GET", url), IssuerMetadata, issuer)
+            if metadata.issuer != issuer:
                 raise unavailable(
                     issuer,
-                    f"the sign-on provider reports its issuer as {told.issuer:.200}, which "
+                    f"the sign-on provider reports its issuer as {metadata.issuer:.200}, which "
                     "differs from the configured URL: use that URL as the issuer",
                 )
-            for place in filter(None, (told.jwks_uri, told.token_endpoint)):
+            for place in filter(None, (metadata.jwks_uri, metadata.token_endpoint)):
                 require_private(place)
-            keys = _read(await self._ask("GET", told.jwks_uri), dict[str, Any], issuer)
-            known = _CachedIssuer(told, _key_set(issuer, keys), loop.time())
+            keys = _read(await self._ask("GET", metadata.jwks_uri), dict[str, Any], issuer)
+            known = _CachedIssuer(metadata, _key_set(issuer, keys), loop.time())
             if len(self._known) >= ISSUERS_MAX:
                 self._known.clear()
                 self._asking.clear()
@@ -167,10 +167,10 @@ def granted(sign_on: SignOn, claims: Mapping[str, Any]) -> Grant | None:
 
 
 def _is_verified(claims: Mapping[str, Any]) -> bool:
-    """Whether the email address is verified. Some issuers send this claim as a string, and some
-    omit it because all their addresses are verified."""
-    said = claims.get("email_verified")
-    return said is None or str(said).lower() == "true"
+    """Returns whether the email address is verified. Some issuers send this claim as a string, and
+    some omit it because all their addresses are verified."""
+    claim = claims.get("email_verified")
+    return claim is None or str(claim).lower() == "true"
 
 
 def _fits(wanted: str, value: Any) -> bool:
@@ -221,13 +221,13 @@ def _read(answer: Answer, kind: Any, issuer: str) -> Any:
     raise unavailable(issuer, why)
 
 
-def _key_set(issuer: str, told: Mapping[str, Any]) -> Any:
+def _key_set(issuer: str, document: Mapping[str, Any]) -> Any:
     """Builds a key set from the issuer's keys, and skips keys of unsupported types."""
     _, errors = _library()
     from joserfc.jwk import JWKRegistry, KeySet
 
     keys, why = [], "it lists no keys"
-    listed = told.get("keys")
+    listed = document.get("keys")
     for key in listed if isinstance(listed, list) else ():
         try:
             keys.append(JWKRegistry.import_key(key))

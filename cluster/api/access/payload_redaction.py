@@ -74,15 +74,16 @@ def hidden(value: Any) -> Any:
 
 
 def _is_given(name: str, value: Any) -> bool:
-    """Whether a field holds a command line or items. These names also occur with other meanings:
-    `command` is the name of a task in counts, and `each` may be the id of a step."""
+    """Returns whether a field holds a command line or items. These names also occur with other
+    meanings: `command` is the name of a task in counts, and `each` may be the id of a step."""
     if isinstance(value, dict):
         return VALUE in value
     return isinstance(value, list) or (name == "command" and isinstance(value, str))
 
 
 def sees_choices() -> bool:
-    """Whether the caller may see the choices of template parameters. Submitters need them."""
+    """Returns whether the caller may see the choices of template parameters. Submitters need
+    them."""
     who = WHO.get()
     return who.sees_payloads or "submit" in who.rights
 

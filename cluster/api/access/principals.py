@@ -80,7 +80,7 @@ class Principal(NamedTuple):
 
 # ANYBODY is every caller while access control is off. STRANGER is a caller without a valid key.
 ANYBODY = Principal("", "", "", ROLES["admin"])
-STRANGER = Principal("", "", "", frozenset())
+UNAUTHENTICATED = Principal("", "", "", frozenset())
 WHO: ContextVar[Principal] = ContextVar("who", default=ANYBODY)
 
 
@@ -141,7 +141,8 @@ class Keyring:
         *,
         is_closed: bool = False,
     ) -> None:
-        """With `is_closed`, keys are required even before the cluster has stored its first key."""
+        """Sets up the lookup of principals. With `is_closed`, keys are required even before the
+        cluster has stored its first key."""
         self._is_closed = is_closed
         self._raft = raft
         self._clock = clock
@@ -195,7 +196,8 @@ class Keyring:
         return found if self._clock.now_ms() < found.until_ms else None
 
     def holder(self, credential: str) -> Principal | None:
-        """The principal of a request that shows this key, or no key; None for an unknown key."""
+        """Returns the principal of a request that shows this key, or no key, or None for an unknown
+        key."""
         if not self.is_on:
             return ANYBODY
         return self.find(credential) if credential else self.guest()
@@ -215,17 +217,17 @@ class Keyring:
         expired."""
         if not credential or not self.is_on:
             return self.guest(or_ended=True)
-        return self.find(credential, or_ended=True) or STRANGER
+        return self.find(credential, or_ended=True) or UNAUTHENTICATED
 
     def guest(self, *, or_ended: bool = False) -> Principal:
         """Returns the principal of a caller without a key. During the grace period after access
         control was enabled, that caller has the worker role."""
         opening = views.opening(self._raft.state)
         if opening is None:
-            return STRANGER if self._is_closed else ANYBODY
+            return UNAUTHENTICATED if self._is_closed else ANYBODY
         has_begun = or_ended and opening.grace_until_ms
         if not has_begun and self._clock.now_ms() >= opening.grace_until_ms:
-            return STRANGER
+            return UNAUTHENTICATED
         return Principal(
             "", "without a key", "worker", ROLES["worker"], until_ms=opening.grace_until_ms
         )

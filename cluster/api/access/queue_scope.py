@@ -84,7 +84,7 @@ def require_this_cell(services: Services, queues: Sequence[str]) -> None:
 
 
 def sees_worker(services: Services, worker_id: int) -> bool:
-    """Whether the worker exists and serves only queues that the caller may use."""
+    """Returns whether the worker exists and serves only queues that the caller may use."""
     view = views.worker(services.raft.state, worker_id)
     return view is not None and all(map(WHO.get().sees, view.spec.queues))
 

@@ -38,7 +38,8 @@ class Need(NamedTuple):
     by_tenant: bool = False
     # Allows a worker without a key that got the job while no key was required.
     reports: bool = False
-    tells_who: bool = False  # The route is open, and its response reveals whose key was sent.
+    # The route is open, and its response reveals whose key was sent.
+    identifies_caller: bool = False
     # The action's name in the audit log, for actions that are not commands of the state machine.
     noted: str = ""
     # After a success, this node cannot write to the audit log. The first entry then stands for it.

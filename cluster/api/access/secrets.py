@@ -196,8 +196,8 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
 
 
 def granted_names(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
-    """The names in the payload that are expanded for a job of this task. The job fails if one of
-    them is not the name of a secret."""
+    """Returns the names in the payload that are expanded for a job of this task. The job fails if
+    one of them is not the name of a secret."""
     state, prefix = services.raft.state, _prefix_for(spec.queue)
     names = explicit_in(payload)
     if not names and _expands_text(services):
@@ -221,8 +221,8 @@ def _may_use(state: State, name: str, task: str) -> bool:
 
 
 def _is_shut_out(state: State, prefix: str, task: str) -> bool:
-    """Whether the tenant has secrets and has bound all of them to other tasks. An unknown name in
-    such a task's text is no misspelled reference, so it must not fail the job."""
+    """Returns whether the tenant has secrets and has bound all of them to other tasks. An unknown
+    name in such a task's text is no misspelled reference, so it must not fail the job."""
     table = access_views.secrets(state)
     rows = table.page(prefix, "", len(table.by_name))
     names = [row.name for row in rows if prefix or "." not in row.name]
@@ -234,8 +234,9 @@ class _Address(Struct):
 
 
 def _require_safe_url(payload: bytes, granted: set[str]) -> None:
-    """The `http` task of older workers decodes the URL before it searches for references. It would
-    expand quoted text there if the payload also has a real reference to the same secret."""
+    """Refuses a job whose URL has quoted text that names a granted secret. The `http` task of older
+    workers decodes the URL before it searches for references. It would expand quoted text there if
+    the payload also has a real reference to the same secret."""
     try:
         url = bytes(msgspec.json.decode(payload, type=_Address).url)
     except msgspec.DecodeError:

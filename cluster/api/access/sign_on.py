@@ -199,7 +199,7 @@ async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
 )
 async def start(call: Call[None, StartQuery]) -> web.Response:
     request, row = call.request, _stored(call.services, call.query.sign_on)
-    told = await call.kept(Issuers).metadata_of(row)
+    metadata = await call.kept(Issuers).metadata_of(row)
     scheme = scheme_of(request)
     attempt = _Attempt(
         row.name,
@@ -220,8 +220,8 @@ async def start(call: Call[None, StartQuery]) -> web.Response:
         "code_challenge": urlsafe_b64encode(digest).decode().rstrip("="),
         "code_challenge_method": "S256",
     }
-    join = "&" if "?" in told.authorization_endpoint else "?"
-    place = f"{told.authorization_endpoint}{join}{urlencode(asked)}"
+    join = "&" if "?" in metadata.authorization_endpoint else "?"
+    place = f"{metadata.authorization_endpoint}{join}{urlencode(asked)}"
     response = web.Response(status=302, headers={"Location": place, **PRIVATE})
     response.set_cookie(
         COOKIE,
@@ -246,8 +246,8 @@ async def start(call: Call[None, StartQuery]) -> web.Response:
 async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
     query, attempt = call.query, _attempt(call.request)
     if query.error:
-        told = f"{query.error:.100}: {query.error_description:.300}"
-        raise ProblemError("bad_request", f"the issuer refused the sign-on: {told}")
+        detail = f"{query.error:.100}: {query.error_description:.300}"
+        raise ProblemError("bad_request", f"the issuer refused the sign-on: {detail}")
     state = query.state.encode(errors="replace")  # `compare_digest` takes ASCII texts only.
     if attempt is None or not secrets.compare_digest(attempt.state.encode(), state):
         raise ProblemError(

@@ -53,14 +53,14 @@ class TenantEntryMatcher:
         # Nodes of earlier releases sign without the tenant.
         self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
         self._thing = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
-        self._whole = {f"{words} {tenant}" for words in TENANTS}
+        self._tenant_targets = {f"{words} {tenant}" for words in TENANTS}
         # A quotation mark inside a JSON string is escaped, so these patterns only match fields.
         self._key = f'"tenant":"{tenant}"'.encode()
         self._queue = QUEUE + self._prefix.encode()
 
     def matches(self, entry: Entry) -> bool:
-        """Whether the entry belongs to the tenant. Cheap substring checks reject most entries
-        first."""
+        """Returns whether the entry belongs to the tenant. Cheap substring checks reject most
+        entries first."""
         return (
             self._tenant in entry.by
             or self._tenant in entry.target
@@ -77,7 +77,7 @@ class TenantEntryMatcher:
         return (
             self._is_by(entry.by)
             or self._thing.match(entry.target) is not None
-            or entry.target in self._whole
+            or entry.target in self._tenant_targets
             or queues > 0
             or self._key in change
         )

@@ -196,7 +196,7 @@ class UnappliedKeys:
         """Returns the keys as of the end of this node's log."""
         changes = await self._unapplied_changes()
         raft, applied = self._raft, self._raft.state
-        has_leader = raft.leader_id != raft.node_id and log_views.hears_leader(raft.consensus)
+        has_leader = raft.leader_id != raft.node_id and log_views.has_leader_contact(raft.consensus)
         if self.recovery_key is not None and not has_leader:
             changes = [*changes, Change(0, applied.now_ms, api_keys.AddKey(self.recovery_key))]
         if not changes:
@@ -232,12 +232,12 @@ class UnappliedKeys:
         if not log_views.may_lack_entries(consensus):
             return
         members, leader = log_views.connected_peers(consensus), raft.leader_id
-        if leader is not None and leader in members and log_views.hears_leader(consensus):
+        if leader is not None and leader in members and log_views.has_leader_contact(consensus):
             answers = await self._recent_answers(session, {leader: members[leader]})
             _require_all_off(answers)
             if answers or not log_views.may_lack_entries(consensus):
                 return
-            if raft.leader_id == leader and log_views.hears_leader(consensus):
+            if raft.leader_id == leader and log_views.has_leader_contact(consensus):
                 raise _not_known("it is behind, and cannot reach the leader's HTTP address")
             members = log_views.connected_peers(consensus)
         _require_all_off(await self._recent_answers(session, members))

@@ -71,7 +71,7 @@ class Reader:
         self.events: asyncio.Queue[bytes | None] = asyncio.Queue()
         self.is_late = False
 
-    def tell(self, text: bytes | None) -> None:
+    def send(self, text: bytes | None) -> None:
         if self.events.qsize() >= WAITING_MAX:
             self.is_late = True
             while not self.events.empty():
@@ -104,9 +104,9 @@ class CountsStream:
         if self._task is None and not self._is_closed:
             self._known = now
             self._task = asyncio.create_task(self._poll())
-        reader.tell(event(self._services.raft.applied_index, now))
+        reader.send(event(self._services.raft.applied_index, now))
         if self._is_closed:
-            reader.tell(None)
+            reader.send(None)
         self._readers.add(reader)
         try:
             yield reader
@@ -137,7 +137,7 @@ class CountsStream:
     def _publish(self, text: bytes | None) -> None:
         """Sends an event to all readers, and drops the readers that have been told to reload."""
         for reader in [*self._readers]:
-            reader.tell(text)
+            reader.send(text)
             if reader.is_late:
                 self._readers.discard(reader)
 

@@ -125,8 +125,8 @@ async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
 
 
 def _is_stored(services: Services, old: Rule, new: Rule) -> bool:
-    """Whether storing would change nothing. Workers send their rules at every start. A rule from
-    before its tenant was encrypted is stored again, which encrypts it."""
+    """Returns whether storing would change nothing. Workers send their rules at every start. A rule
+    from before its tenant was encrypted is stored again, which encrypts it."""
     readable = decrypted(services, old)
     # The encodings are compared because 1 equals True in Python, but not in a condition.
     if _packed(replace(readable, version=0, changed_ms=0, since_ms=0)) != _packed(new):
@@ -173,8 +173,8 @@ def rules_for(services: Services, event: str) -> list[Rule]:
 
 
 def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> list[Rule]:
-    """The rules whose conditions hold for this payload. Always ask this function, because the
-    values in `Rule.when` may be encrypted. Raises KeyMissing."""
+    """Returns the rules whose conditions hold for this payload. Always ask this function, because
+    the values in `Rule.when` may be encrypted. Raises KeyMissing."""
     rows = [*candidates]
     if not any(row.when for row in rows):
         return rows

@@ -84,8 +84,8 @@ class Received:
         return found if isinstance(found, str) else ""
 
     def digests(self, keys: Iterable[bytes], prefix: str = "") -> Iterator[bytes]:
-        """The valid HMACs of the prefix and the body. No standard says whether a sender signs
-        before or after it compresses, so both are valid."""
+        """Yields the valid HMACs of the prefix and the body. No standard says whether a sender
+        signs before or after it compresses, so both are valid."""
         bodies = [self.body] if self.compressed is None else [self.body, self.compressed]
         for key in keys:
             for body in bodies:
@@ -98,8 +98,8 @@ def read(sender: str, secrets: Iterable[str], received: Received) -> Delivery:
 
 
 def body_id(sender: str, received: Received) -> str:
-    """The id of a delivery for a hook that deduplicates by body. Shopify sends equal bodies for
-    different topics and shops, for example when an order is created and paid at once."""
+    """Returns the id of a delivery for a hook that deduplicates by body. Shopify sends equal bodies
+    for different topics and shops, for example when an order is created and paid at once."""
     digest = hashlib.sha256(received.body).hexdigest()
     if sender != "shopify":
         return digest
@@ -108,14 +108,15 @@ def body_id(sender: str, received: Received) -> str:
 
 
 def documented_headers(sender: str, received: Received) -> dict[str, str]:
-    """The headers that a job may get, with names in lower case."""
+    """Returns the headers that a job may get, with names in lower case."""
     names = (*COMMON_HEADERS, *DOCUMENTED_HEADERS[sender])
     return {name: received.header(name) for name in names if name in received.headers}
 
 
 def _id_and_body(sender: str, received: Received, *headers: str) -> str:
-    """For senders whose ids are not signed. Because the body is a part of the id, an old delivery
-    that somebody sends again under a future id cannot suppress the real delivery with that id."""
+    """Returns a delivery id made of headers and the body, for senders whose ids are not signed.
+    Because the body is a part of the id, an old delivery that somebody sends again under a future
+    id cannot suppress the real delivery with that id."""
     ids = filter(None, map(received.header, headers))
     return " ".join((*ids, body_id(sender, received)))
 

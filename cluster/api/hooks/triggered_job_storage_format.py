@@ -47,8 +47,8 @@ class Stored(NamedTuple):
 
 
 def stored_form(services: Services, definition: bytes, options: Options, needs: str) -> bytes:
-    """The value of the field `job`. If older members could not read the options, this raises
-    ProblemError with a message that begins with `needs`."""
+    """Returns the value of the field `job`. If older members could not read the options, this
+    raises ProblemError with a message that begins with `needs`."""
     if options != Options():
         require_level(services.raft.feature_level, ISOLATION, needs)
         definition = encode_json({**_fields(definition), OPTIONS: options})
@@ -56,7 +56,7 @@ def stored_form(services: Services, definition: bytes, options: Options, needs: 
 
 
 def decrypted(services: Services, row: Row) -> Row:
-    """The row with its encrypted fields readable. Raises KeyMissing."""
+    """Returns the row with its encrypted fields readable. Raises KeyMissing."""
     return opened_row(services.data_keys, row, row.tenant)
 
 
@@ -77,8 +77,9 @@ def read_stored(row: Hook | Rule) -> Stored:
 
 
 def shown_job(row: Hook | Rule) -> tuple[dict[str, Any], Options]:
-    """The job and options of a decrypted row, for a response. One bad row must not break a list:
-    earlier releases stored numbers such as 1e999, and a job that cannot be read is shown empty."""
+    """Returns the job and options of a decrypted row, for a response. One bad row must not break a
+    list: earlier releases stored numbers such as 1e999, and a job that cannot be read is shown
+    empty."""
     try:
         definition, options = read_stored(row)
         return lenient_json(definition), options

@@ -68,7 +68,8 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
 
 
 def _require_readable(definition: bytes) -> None:
-    """The payloads of follow-up jobs are stored unparsed, but clients parse them in every list."""
+    """Refuses a job definition that cannot be parsed. The payloads of follow-up jobs are stored
+    unparsed, but clients parse them in every list."""
     if is_too_deep(definition):
         raise refuse("/job", f"The job is nested too deeply. {NESTED_MAX} levels are allowed.")
     try:

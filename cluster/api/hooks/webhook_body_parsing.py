@@ -32,8 +32,8 @@ _ESCAPED_TO_LATIN_1 = {0xDC00 + byte: byte for byte in range(0x80, 0x100)}
 
 
 def decompressed(body: bytes, encoding: str, bytes_max: int) -> bytes:
-    """The body without its Content-Encoding. Decompression stops at `bytes_max`, so a small body
-    cannot fill the memory. Raises ProblemError."""
+    """Returns the body without its Content-Encoding. Decompression stops at `bytes_max`, so a small
+    body cannot fill the memory. Raises ProblemError."""
     encoding = encoding.strip().lower()
     if encoding in ("", "identity"):
         return body
@@ -66,8 +66,8 @@ def decompressed(body: bytes, encoding: str, bytes_max: int) -> bytes:
 
 
 def data_of(body: bytes, content_type: str) -> Any:
-    """The value of a body: JSON regardless of the content type, else the fields of a form, else
-    text. A repeated field of a form becomes a list. GitHub and Slack put JSON into the field
+    """Returns the value of a body: JSON regardless of the content type, else the fields of a form,
+    else text. A repeated field of a form becomes a list. GitHub and Slack put JSON into the field
     `payload` of a form."""
     with suppress(ValueError):
         return _json_of(body, content_type)

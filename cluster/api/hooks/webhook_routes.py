@@ -211,8 +211,8 @@ def _verified(
 
 
 def _reason_to_ignore(row: Hook, delivery: Delivery, data: Any) -> str:
-    """Why the hook does not want this delivery, or "" if it does. Raises ProblemError if the event
-    name cannot be read, because the hook may want the delivery."""
+    """Returns why the hook does not want this delivery, or "" if it does. Raises ProblemError if
+    the event name cannot be read, because the hook may want the delivery."""
     if delivery.answers_only:
         return f"The event {delivery.event!r} only tests the address."
     if _is_wanted(row, delivery.event):
@@ -237,7 +237,8 @@ def _ignored(
 
 
 def _escape_encryption_marks(reason: str) -> str:
-    """A reason may quote the sender, whose text must never be decrypted as if it were stored."""
+    """Escapes encryption marks in a reason. A reason may quote the sender, whose text must never be
+    decrypted as if it were stored."""
     return repaired_text(reason).replace(MARK.decode(), "qbox_")
 
 
@@ -286,8 +287,8 @@ def _key_of(row: Hook, delivery_id: str) -> RequestKey:
 
 
 def _legacy_key(services: Services, row: Hook, delivery: Delivery) -> RequestKey | None:
-    """The key that earlier releases give to the delivery. It applies while one of them may still
-    lead, and afterwards until it expires. A repetition does not extend its life."""
+    """Returns the key that earlier releases give to the delivery. It applies while one of them may
+    still lead, and afterwards until it expires. A repetition does not extend its life."""
     if not delivery.legacy_id:
         return None
     key, raft = _key_of(row, delivery.legacy_id), services.raft

@@ -44,7 +44,8 @@ class Interruption:
             del self._running[task]
 
     def _on_split(self) -> None:
-        """A write without a tenant's key, such as a webhook, may also concern a moved tenant."""
+        """Aborts the running requests that may concern a moved tenant. A write without a tenant's
+        key, such as a webhook, may also concern a moved tenant."""
         moved = frozenset(splits(self._raft.state).cut()[-1].tenants)
         for task, request in [*self._running.items()]:
             tenant = self._tenant_of(request)

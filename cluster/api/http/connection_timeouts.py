@@ -76,7 +76,7 @@ class Connection(web.RequestHandler):
             "_unread_bytes",
             "_unread_timer",
         ),
-        *("_stays_for", "_was_heard"),
+        *("_stays_for", "_has_received_data"),
     )
 
     def __init__(
@@ -86,13 +86,14 @@ class Connection(web.RequestHandler):
         shortcut: FastPath | None = None,
         stays_for: int = 0,
     ) -> None:
-        """`stays_for`: how many requests that suit the shortcut are served here first."""
+        """Sets up the connection. `stays_for` is the number of requests that are served here first,
+        although they suit the fast path."""
         super().__init__(server, loop=asyncio.get_running_loop(), **HANDLER_ARGS)
         self._malformed = malformed
         self._shortcut = shortcut
         self._stays_for = stays_for
         self._left_bytes = -1  # unread bytes of the latest request; -1 before the first
-        self._was_heard = False  # whether data arrived since the last check
+        self._has_received_data = False  # whether data arrived since the last check
         self._stall_timer: asyncio.TimerHandle | None = None  # None while idle between requests
         self._unread_bytes = sys.maxsize  # the write buffer's size at the last check
         self._unread_timer: asyncio.TimerHandle | None = None  # set while the client is slow
@@ -102,7 +103,7 @@ class Connection(web.RequestHandler):
         if data and self._shortcut is not None and self._hands_over(self._shortcut, data):
             return
         super().data_received(data)
-        self._was_heard = True
+        self._has_received_data = True
         if self._stall_timer is None and not self._upgraded:
             self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
 
@@ -162,10 +163,10 @@ class Connection(web.RequestHandler):
         if self._upgraded:
             return
         is_held = self._reading_paused or self._buffer_paused  # This node paused reading.
-        if self._was_heard or is_held or self._owes_answer():
-            self._was_heard = False
+        if self._has_received_data or is_held or self._owes_answer():
+            self._has_received_data = False
             self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
-        elif self._is_amid_request():
+        elif self._is_mid_request():
             self.force_close()
 
     def _owes_answer(self) -> bool:
@@ -173,7 +174,7 @@ class Connection(web.RequestHandler):
         request = self._current_request
         return bool(self._messages) or (request is not None and request.content.is_eof())
 
-    def _is_amid_request(self) -> bool:
+    def _is_mid_request(self) -> bool:
         """Returns whether the client has sent only part of a request. It feeds EOF to the
         parser, which is harmless between requests. In the middle of a request, the parser
         becomes unusable."""

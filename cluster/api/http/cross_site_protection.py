@@ -88,7 +88,7 @@ def _is_own(host: str, names: tuple[str, ...]) -> bool:
 
 
 def _name(address: str) -> str:
-    """The host in `host:port`."""
+    """Returns the host in `host:port`."""
     try:
         return urlsplit(f"//{address}").hostname or ""
     except ValueError:

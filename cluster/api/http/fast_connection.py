@@ -41,7 +41,7 @@ class FastRequestHandler(Protocol):
         """Starts waiting for a job. The result and `answer` work as in `take`."""
 
     def left(self, answer: Callable[[bytes | None], None]) -> None:
-        """The client that was to get this `answer` has closed its connection."""
+        """Handles the disconnect of the client that was waiting for `answer`."""
 
     def pass_on(
         self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False

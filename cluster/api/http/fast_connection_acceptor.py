@@ -92,7 +92,8 @@ class Acceptor:
     def __init__(
         self, services: Services, server: web.Server, submissions: SubmissionQuotas | None = None
     ) -> None:
-        """`submissions` is the per-tenant rate limiter, shared with the ordinary server."""
+        """Sets up the acceptor. `submissions` is the per-tenant rate limiter, shared with the
+        ordinary server."""
         self._services = services
         self._server = server
         self._keyring = Keyring.of(services)
@@ -190,10 +191,12 @@ class Acceptor:
             if head.request_key and (one := self._plans.read(who, head, body)) is not None:
                 return self._submit_one(who, head, body, one, reply)
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
-            few = read_fast_submission(head, body, now_ms, services.settings, needs_given=declared)
+            submission = read_fast_submission(
+                head, body, now_ms, services.settings, needs_given=declared
+            )
         except Exception:
             return False  # The ordinary server hits the same error and reports it.
-        return few is not None and self._submit(who, few, reply)
+        return submission is not None and self._submit(who, submission, reply)
 
     def wait(self, request: Wait, reply: Reply) -> bool:
         return self._origins.answers_to(request.host) and self.waits.take(request, reply)
@@ -247,20 +250,20 @@ class Acceptor:
         fields = common_headers(raft.applied_index, raft.leader_http)
         reply(json_answer(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
 
-    def _submit(self, who: Principal, few: FastSubmission, reply: Reply) -> bool:
-        if not self._origins.answers_to(few.head.host):
+    def _submit(self, who: Principal, submission: FastSubmission, reply: Reply) -> bool:
+        if not self._origins.answers_to(submission.head.host):
             return False
         try:
-            self._submissions.require(self._services, who, few.size)
-            if few.given is not None and not fill_defaults(self._services, few):
+            self._submissions.require(self._services, who, submission.size)
+            if submission.given is not None and not fill_defaults(self._services, submission):
                 return False
-            future = submit_fast(self._services, few)
+            future = submit_fast(self._services, submission)
         except Exception:
             # Nothing was submitted. The ordinary server rejects it or waits for quota.
             return False
-        self._submissions.record_usage(who, few.size)
+        self._submissions.record_usage(who, submission.size)
         self.submitted_total += 1
-        future.add_done_callback(partial(self._done, who, few.head, reply))
+        future.add_done_callback(partial(self._done, who, submission.head, reply))
         return True
 
     def _done(

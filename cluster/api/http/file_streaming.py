@@ -32,7 +32,7 @@ async def send(
         if isinstance(part, bytes):
             await response.write(part)
         elif request.transport is not None and request.transport.get_extra_info("sslcontext"):
-            chunks = part.pieces()
+            chunks = part.chunks()
             while chunk := await asyncio.to_thread(next, chunks, b""):
                 await response.write(chunk)
                 await asyncio.sleep(rest_s(len(chunk)))

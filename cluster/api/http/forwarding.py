@@ -41,7 +41,7 @@ SUPERSEDED_SECONDS = 0.25  # grace for the old leader to answer what it has comm
 LEADERLESS_SECONDS = 1.0  # enough for a briefly broken connection to recover
 FORWARDED_MAX = 5_000  # concurrent requests, most of them long polls
 HOPS_MAX = 3
-WHOLE_BYTES_MAX = 1 << 20  # Responses up to this size are buffered instead of streamed.
+BUFFERED_BYTES_MAX = 1 << 20  # Responses up to this size are buffered instead of streamed.
 CHUNK_BYTES = 1 << 16
 FORWARDED_BY = "X-Forwarded-By"
 HANDED_OVER = "X-Quorate-Handed-Over"  # The leader only transferred leadership; ask the new one.
@@ -67,8 +67,8 @@ class AnswerLostError(aiohttp.ClientError):
 
 
 async def once(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
-    """Client middleware that stops aiohttp from retrying PUT and DELETE when a keep-alive
-    connection breaks. The retry could fail as `unknown` or `stale` although the first request
+    """Stops aiohttp from retrying PUT and DELETE when a keep-alive connection breaks. This is a
+    client middleware. The retry could fail as `unknown` or `stale` although the first request
     succeeded."""
     try:
         return await handler(request)
@@ -79,7 +79,7 @@ async def once(request: ClientRequest, handler: ClientHandlerType) -> ClientResp
 
 
 async def session_context(app: web.Application) -> AsyncIterator[None]:
-    """The client session lives as long as the application."""
+    """Keeps the client session open for as long as the application runs."""
     timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS)
     app[SESSION] = aiohttp.ClientSession(
         timeout=timeout,
@@ -101,7 +101,8 @@ class Forwarding:
     def __init__(
         self, services: Services, check_key: Callable[[web.Request], Awaitable[None]]
     ) -> None:
-        """`check_key` authorizes a request again after this node's state has moved ahead."""
+        """Sets up forwarding. `check_key` authorizes a request again after this node's state has
+        moved ahead."""
         self._services = services
         self._check_key = check_key
         # The requests that await response headers, with the leader's URL and the time of sending.
@@ -280,15 +281,15 @@ async def send_on(
 ) -> web.StreamResponse:
     """Sends a request to another node, and returns its response. Until the response headers arrive,
     the request's timeout is in `waiting`, where the caller may shorten it."""
-    patience_s = endpoint.patience_s
+    timeout_s = endpoint.forward_timeout_s
     has_body = headers.get("Content-Length") != "0"
-    timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=patience_s)
+    timeout = aiohttp.ClientTimeout(total=None, connect=CONNECT_SECONDS, sock_read=timeout_s)
     async with contextlib.AsyncExitStack() as stack:
         if endpoint.for_client or issubclass(endpoint.query, ReadQuery):
             # Close the upstream connection when the client leaves, so the leader stops waiting.
             await stack.enter_async_context(while_connected(request))
         # This timeout covers the response headers. The session's timeouts cover the body.
-        async with asyncio.timeout(patience_s) as limit:
+        async with asyncio.timeout(timeout_s) as limit:
             if not endpoint.hands_over:
                 waiting[limit] = node, asyncio.get_running_loop().time()
             try:
@@ -296,7 +297,7 @@ async def send_on(
                     request.app[SESSION].request(
                         request.method,
                         URL(node + request.rel_url.raw_path_qs, encoded=True),
-                        data=await _body(request, limit, patience_s) if has_body else None,
+                        data=await _body(request, limit, timeout_s) if has_body else None,
                         headers=headers,
                         timeout=timeout,
                         allow_redirects=False,
@@ -308,7 +309,7 @@ async def send_on(
             raise HandedOverError
         kept = end_to_end(answer.headers)
         length = answer.content_length
-        if length is not None and length <= WHOLE_BYTES_MAX and request.method != "HEAD":
+        if length is not None and length <= BUFFERED_BYTES_MAX and request.method != "HEAD":
             del kept["Content-Length"]
             body = await answer.read()
             return web.Response(status=answer.status, body=body, headers=kept)
@@ -321,25 +322,25 @@ def _move(limit: asyncio.Timeout, when_s: float) -> None:
 
 
 async def _body(
-    request: web.Request, limit: asyncio.Timeout, patience_s: float
+    request: web.Request, limit: asyncio.Timeout, timeout_s: float
 ) -> bytes | AsyncIterator[bytes] | None:
     if not request.body_exists:
         return None
     # A body that has fully arrived or was already read needs no streaming.
     if request.content.is_eof():
         return await request.read()
-    return _chunks(request.content, limit, patience_s)
+    return _chunks(request.content, limit, timeout_s)
 
 
 async def _chunks(
-    content: aiohttp.StreamReader, limit: asyncio.Timeout, patience_s: float
+    content: aiohttp.StreamReader, limit: asyncio.Timeout, timeout_s: float
 ) -> AsyncIterator[bytes]:
     """Streams a request body, and extends the deadline after each chunk."""
     loop = asyncio.get_running_loop()
     async for chunk in content.iter_any():
-        _move(limit, loop.time() + patience_s)
+        _move(limit, loop.time() + timeout_s)
         yield chunk
-    _move(limit, loop.time() + patience_s)
+    _move(limit, loop.time() + timeout_s)
 
 
 async def _pass_on(

@@ -34,7 +34,7 @@ REFUSED, UNKNOWN = 0, 1  # pseudo-statuses for a request without a response to r
 
 
 def idempotency_key(request: web.Request) -> str:
-    """The request's key, or "" if it has none. Raises ProblemError for a malformed one."""
+    """Returns the request's key, or "" if it has none. Raises ProblemError for a malformed one."""
     key = request.headers.get("Idempotency-Key")
     if key is not None and not (0 < len(key) <= KEY_CHARACTERS_MAX and is_printable(key)):
         raise ProblemError(
@@ -149,6 +149,7 @@ class Answers:
 
 
 def _is_refusal(error: BaseException) -> bool:
-    """Whether the state machine, or the handler, has refused the request, so nothing changed."""
+    """Returns whether the state machine, or the handler, has refused the request, so nothing
+    changed."""
     problem = problem_of(error)
     return problem is not None and KINDS[problem.code].status < 500

@@ -125,7 +125,8 @@ def _submission(head: bytes) -> tuple[str, str, str, bool, int] | None:
 
 @lru_cache(maxsize=512)
 def _sender(lines: bytes) -> tuple[str, str, bool, int] | None:
-    """The host, the API key, whether a minimal answer is preferred, and `Head.key_ttl_s`."""
+    """Returns the host, the API key, whether a minimal answer is preferred, and
+    `Head.key_ttl_s`."""
     fields = _fields(lines.split(b"\r\n"))
     if fields is None or b"host" not in fields:
         return None
@@ -149,7 +150,7 @@ def body_length(head: bytes) -> int | None:
 
 
 def _fields(lines: list[bytes]) -> dict[bytes, bytes] | None:
-    """All headers by name; None when there is one that is not plain, or the same one twice."""
+    """Returns all headers by name, or None if a header is not plain or occurs twice."""
     fields: dict[bytes, bytes] = {}
     for line in lines:
         match = _LINE.fullmatch(line)
@@ -173,7 +174,7 @@ _date = b""
 
 
 def date_now() -> bytes:
-    """The Date header's value, made once a second."""
+    """Returns the Date header's value, made once a second."""
     global _date_second, _date
     second = int(time.time())
     if second != _date_second:

@@ -26,7 +26,7 @@ _LOST_PLUS = re.compile(r"(:\d\d(?:\.\d+)?) (?=\d\d:?\d\d(?:\[|\Z))")
 
 
 def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
-    """The parameters as a struct. Raises ProblemError."""
+    """Returns the parameters as a struct. Raises ProblemError."""
     readers = _readers(kind)  # type: ignore[arg-type]  # classes do have a hash
     values: dict[str, object] = dict(query)
     lists = values.keys() & _lists(kind)  # type: ignore[arg-type]  # classes do have a hash
@@ -70,7 +70,7 @@ def _wrong(text: str, pointer: str) -> ProblemError:
 
 @cache
 def _lists(kind: type) -> frozenset[str]:
-    """The fields that may be given several times."""
+    """Returns the fields that may be given several times."""
     fields = inspect.type_info(kind).fields  # type: ignore[attr-defined]
     plain = {f.encode_name: f.type for f in fields}
     return frozenset(name for name, each in plain.items() if _is_list(each))

@@ -57,8 +57,8 @@ _NUMBER = re.compile(rb"-?\d{1,19}(?:\.\d{1,99})?(?:[eE][+-]?\d\d?)?")
 START_BYTES = 24  # how much of a non-JSON body an error quotes
 REPORTED_CHARACTERS = 4_000  # kept from each end of an error that quotes the body
 ITEMS_AT_ONCE = 30_000  # Any this many items decode in a few ms.
-WHOLE_PLACES_MIN = 20  # Fixes of `3.0` to `3` allowed in any body. Each one decodes it again.
-WHOLE_BYTES_MAX = 4 << 20  # the total bytes that further fixes may decode
+FLOAT_FIXES_MIN = 20  # Fixes of `3.0` to `3` allowed in any body. Each one decodes it again.
+FLOAT_FIX_BYTES_MAX = 4 << 20  # the total bytes that further fixes may decode
 
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 _list_of = msgspec.json.Decoder(list[Raw]).decode
@@ -66,7 +66,7 @@ encode_json = msgspec.json.Encoder().encode
 
 
 def media_type(content_type: str | None) -> str:
-    """The bare media type of a Content-Type header, in lower case."""
+    """Returns the bare media type of a Content-Type header, in lower case."""
     return (content_type or "").partition(";")[0].strip().lower()
 
 
@@ -133,14 +133,14 @@ def decode_with_integral_floats(
     """
     sent, raw = raw, raw.strip()
     try:
-        for _ in range(max(WHOLE_PLACES_MIN, WHOLE_BYTES_MAX // max(len(raw), 1_000))):
+        for _ in range(max(FLOAT_FIXES_MIN, FLOAT_FIX_BYTES_MAX // max(len(raw), 1_000))):
             text, steps = _place(error)
             if not _POINTED.match(text):
                 break
-            whole = _without_point(raw, steps)
-            if whole == raw:
+            fixed = _without_point(raw, steps)
+            if fixed == raw:
                 break
-            raw = whole
+            raw = fixed
             try:
                 return decode(raw)
             except msgspec.ValidationError as another:
@@ -164,8 +164,8 @@ def _without_point(raw: bytes, steps: Sequence[str]) -> bytes:
     step, *rest = steps
     if raw.startswith(b"["):
         items = [bytes(item) for item in _list_of(raw)]
-        whole = [_without_point(item, rest) for item in items]
-        return raw if whole == items else encode_json([Raw(item) for item in whole])
+        fixed = [_without_point(item, rest) for item in items]
+        return raw if fixed == items else encode_json([Raw(item) for item in fixed])
     fields = _fields_of(raw) if raw.startswith(b"{") else {}
     names = list(fields) if step == "..." else [step] if step in fields else []
     before = {name: bytes(fields[name]) for name in names}
@@ -236,7 +236,8 @@ class BodyDecoder(Generic[T]):
     ProblemError with the code invalid_json or validation."""
 
     def __init__(self, kind: type[T], optional: bool, becomes: Any = None) -> None:
-        """`becomes` is the type that defines the fields, if `kind` itself does not."""
+        """Sets up the decoder. `becomes` is the type that defines the fields, if `kind` itself does
+        not."""
         self._kind = kind
         self._becomes: Any = becomes or kind
         self._decode = msgspec.json.Decoder(kind).decode

@@ -26,7 +26,7 @@ def needs_resolving(request: web.Request, raw: bytes) -> bool:
 
 
 async def resolved_body(request: web.Request, raw: bytes) -> bytes:
-    """The body with its references in the stored spelling. Raises ProblemError."""
+    """Returns the body with its references in the stored spelling. Raises ProblemError."""
     marker, kind = request.headers.get(markers.HEADER), request.headers.get("Content-Type")
     if marker == markers.VERBATIM:
         return raw

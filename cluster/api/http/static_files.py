@@ -28,8 +28,10 @@ class Packed(NamedTuple):
 @cache
 def packed(path: Path) -> Packed:
     """Loads and compresses a file, or loads its precompressed `.gz` sibling if there is one."""
-    beside = path.with_name(f"{path.name}.gz")
-    body = beside.read_bytes() if beside.exists() else gzip.compress(path.read_bytes(), mtime=0)
+    gzip_path = path.with_name(f"{path.name}.gz")
+    body = (
+        gzip_path.read_bytes() if gzip_path.exists() else gzip.compress(path.read_bytes(), mtime=0)
+    )
     return Packed(body, f'"{hashlib.sha256(body).hexdigest()[:16]}"')
 
 

@@ -26,7 +26,7 @@ class ServerCertificate:
     def __init__(self, cert: Path, key: Path) -> None:
         self._cert, self._key = cert, key
         self._stamps = self._read_stamps()
-        self._complained = ""
+        self._logged_error = ""
         # The listener keeps one context. Loading a certificate with another key type into it would
         # add to the old one instead of replacing it, so each certificate gets its own context.
         self._current = self.context = self._load()
@@ -46,15 +46,15 @@ class ServerCertificate:
                 return
             self._current = self._load()
         except NodeStartError as error:
-            if str(error) != self._complained:
+            if str(error) != self._logged_error:
                 log.error(
                     "the changed certificate is not used: %s (the API keeps serving its previous "
                     "TLS certificate)",
                     error,
                 )
-            self._complained = str(error)
+            self._logged_error = str(error)
             return
-        self._stamps, self._complained = stamps, ""
+        self._stamps, self._logged_error = stamps, ""
         log.info("the API now serves its new certificate")
 
     def _show_current(

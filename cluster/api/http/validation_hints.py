@@ -61,8 +61,10 @@ def most_items(kind: Any) -> Mapping[str, int]:
     """Returns the maximum number of items for each field of `kind` that has such a limit."""
     found, info = dict[str, int](), msgspec.inspect.type_info(kind)
     for field in info.fields if isinstance(info, msgspec.inspect.StructType) else ():
-        whole = field.type
-        for each in whole.types if isinstance(whole, msgspec.inspect.UnionType) else (whole,):
+        field_type = field.type
+        for each in (
+            field_type.types if isinstance(field_type, msgspec.inspect.UnionType) else (field_type,)
+        ):
             most = getattr(each, "max_length", None)
             if most is not None and not isinstance(each, msgspec.inspect.StrType):
                 found[field.encode_name] = most

@@ -77,8 +77,8 @@ class Plans:
     def read(
         self, who: Principal, head: Head, body: bytes
     ) -> tuple[JobGroup, Sequence[Quota]] | None:
-        """The job in a batch of one, and the quotas that it counts against. Returns None for any
-        other body, which the general code then reads. Raises what that code raises."""
+        """Returns the job in a batch of one, and the quotas that it counts against. Returns None
+        for any other body, which the general code then reads. Raises what that code raises."""
         if head.length > self._body_bytes_max or EXPLICIT in body:
             return None
         try:
@@ -112,13 +112,15 @@ class Plans:
     def _derive(self, who: Principal, head: Head, body: bytes) -> Plan | None:
         """Builds a plan through the general code. A plan with an empty stamp must not be cached."""
         services = self._services
-        few = read_fast_submission(head, body, services.clock.now_ms(), services.settings)
-        if few is None or few.given is None:
+        submission = read_fast_submission(head, body, services.clock.now_ms(), services.settings)
+        if submission is None or submission.given is None:
             return None
-        is_stable = follows_from_declarations(services, few.groups[0].spec, few.given[0])
-        if not fill_defaults(services, few):
+        is_stable = follows_from_declarations(
+            services, submission.groups[0].spec, submission.given[0]
+        )
+        if not fill_defaults(services, submission):
             return None
-        spec = few.groups[0].spec
+        spec = submission.groups[0].spec
         stamp = self._stamp(who, spec.queue) if is_stable else ()
         return Plan(spec, quotas_of(services, 1, {spec.queue: 1}), stamp)
 

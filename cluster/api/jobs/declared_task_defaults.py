@@ -131,8 +131,8 @@ def tenant_and_queue(services: Services, queue: str) -> tuple[str, str]:
 
 
 def default_queue(services: Services, tenant: str, task: str, variants: Variants) -> str:
-    """The queue of a job that names none. It is the declared queue only if a worker has served that
-    queue, so that a job which would run in `default` is not stranded."""
+    """Returns the queue of a job that names none. It is the declared queue only if a worker has
+    served that queue, so that a job which would run in `default` is not stranded."""
     if not variants:
         return DEFAULT_QUEUE
     in_default, prefix = serving(variants, DEFAULT_QUEUE), prefix_of(tenant)
@@ -164,9 +164,9 @@ def _declared(
 
 
 def _queue_with_key(services: Services, task: str, variants: Variants, key: str | None) -> str:
-    """The queue in which this unique key is taken, or "". For tenants and queue-limited keys,
-    unique keys count per queue, so a repeat must go where the first job went before the declared
-    queue changed."""
+    """Returns the queue in which this unique key is taken, or "". For tenants and queue-limited
+    keys, unique keys count per queue, so a repeat must go where the first job went before the
+    declared queue changed."""
     who = WHO.get()
     if key is None or not who.queues or not variants:
         return ""
@@ -178,7 +178,7 @@ def _queue_with_key(services: Services, task: str, variants: Variants, key: str 
 
 
 def given_options(request: Any) -> frozenset[str]:
-    """The names of the options that a job request sets itself."""
+    """Returns the names of the options that a job request sets itself."""
     try:
         values = _options_of(request)
     except AttributeError:  # the undo of a call takes no follow-up jobs
@@ -209,16 +209,16 @@ def with_defaults(services: Services, request: R, only: Collection[str] | None =
 
 
 def confining_queues(services: Services) -> tuple[str, ...]:
-    """The queues of the current key if it is limited to some, for `with_defaults_within`. Below the
-    feature level of declarations there is no place to store them."""
+    """Returns the queues of the current key if it is limited to some, for `with_defaults_within`.
+    Below the feature level of declarations there is no place to store them."""
     who = WHO.get()
     is_confined = not who.has_tenant and services.raft.feature_level >= ISOLATION
     return tuple(sorted(who.queues)) if is_confined else ()
 
 
 def with_defaults_within(services: Services, request: R, queues: Sequence[str]) -> R:
-    """`with_defaults` for a job that the cluster starts on behalf of a key with these queues. No
-    queues means that the key was not limited."""
+    """Applies `with_defaults` to a job that the cluster starts on behalf of a key with these
+    queues. No queues means that the key was not limited."""
     if not queues:
         return with_defaults(services, request)
     beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
@@ -276,7 +276,8 @@ def _changes(
 
 @lru_cache(maxsize=2_048)
 def _missing(variant: Variant, prefix: str = "") -> dict[str, Any]:
-    """The declared options of a variant by name, except its queue. Do not change the result."""
+    """Returns the declared options of a variant by name, except its queue. Do not change the
+    result."""
     options = {name: value for name, value in asdict(variant.options).items() if value is not None}
     options.pop("queue", None)
     return options | _prefixed(variant.options, prefix) if prefix else options
@@ -342,7 +343,8 @@ def _reconcile(services: Services, request: Any, missing: dict[str, Any]) -> Non
 def batch_with_defaults(
     services: Services, items: list[JobRequest | ProblemError] | CompactBatch
 ) -> Steps[list[JobRequest | ProblemError] | CompactBatch]:
-    """`with_defaults` for a batch. Jobs that differ only in their payloads are filled in once."""
+    """Applies `with_defaults` to a batch. Jobs that differ only in their payloads are filled in
+    once."""
     if isinstance(items, list) and are_plain(items):
         jobs = cast(list[Any], items)
         if not _may_apply(services, jobs):
@@ -372,7 +374,8 @@ def batch_with_defaults(
 
 
 def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
-    """Whether any of these jobs, which have no follow-ups, may belong to a declared task."""
+    """Returns whether any of these jobs, which have no follow-ups, may belong to a declared
+    task."""
     tenant = WHO.get().tenant
     if not tenant and any("." in (queue or "") for queue in {job.queue for job in jobs}):
         return True
@@ -384,8 +387,9 @@ def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
 
 
 def follows_from_declarations(services: Services, spec: JobSpec, given: frozenset[str]) -> bool:
-    """Whether `spec_with_defaults` gives the same result until a declaration changes. Otherwise the
-    result also depends on which tenants exist, or on which queues workers have served."""
+    """Returns whether `spec_with_defaults` gives the same result until a declaration changes.
+    Otherwise the result also depends on which tenants exist, or on which queues workers have
+    served."""
     tenant = WHO.get().tenant
     if "queue" in given:
         return bool(tenant) or "." not in spec.queue

@@ -312,8 +312,8 @@ async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
 def _page(row: Function, query: StepsQuery) -> list[Record]:
     """Returns the records for one page, limited by count and by size."""
     page, size = list[Record](), 0
-    for whole in row.records[query.after :]:
-        record = replace(whole, value=b"") if query.news and whole.kind in STEPS else whole
+    for stored in row.records[query.after :]:
+        record = replace(stored, value=b"") if query.news and stored.kind in STEPS else stored
         size += record.size
         if page and (size > ANSWER_BYTES or len(page) == query.limit):
             break
@@ -381,7 +381,7 @@ def _waiting(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
 
 
 def _event_name(name: str) -> str:
-    """The name of an event, or the topic of a message, as the function knows it."""
+    """Returns the name of an event, or the topic of a message, as the function knows it."""
     return name.removeprefix(MAILBOX) if name.startswith(MAILBOX) else shown(name)
 
 

@@ -105,33 +105,33 @@ def _batch(body: bytes, now_ms: int, settings: Settings) -> Read:
     return grouped.groups, grouped.heads, extras
 
 
-def fill_defaults(services: Services, few: FastSubmission) -> bool:
+def fill_defaults(services: Services, submission: FastSubmission) -> bool:
     """Fills in the options that the jobs' tasks declare. Returns False if only the ordinary route
     can do so. Raises KeyMissing."""
-    if few.given is None or not has_declarations(services):
+    if submission.given is None or not has_declarations(services):
         return True
-    for place, (group, given) in enumerate(zip(few.groups, few.given, strict=True)):
+    for place, (group, given) in enumerate(zip(submission.groups, submission.given, strict=True)):
         spec = spec_with_defaults(services, group.spec, given)
         if spec is None:
             return False
-        few.groups[place] = replace(group, spec=spec)
+        submission.groups[place] = replace(group, spec=spec)
     return True
 
 
-def submit_fast(services: Services, few: FastSubmission) -> Submitting:
+def submit_fast(services: Services, submission: FastSubmission) -> Submitting:
     """Admits and proposes the jobs, and returns a future for the result. If this function raises an
     exception, nothing was submitted."""
-    wanted = wanted_by(few.groups)
+    wanted = wanted_by(submission.groups)
     admit(services, wanted)
     quotas = quotas_of(services, sum(wanted.values()), wanted)
     if not quotas:
-        return _propose(services, few)
+        return _propose(services, submission)
     if not services.under_way.try_reserve(quotas):  # The ordinary route waits for the quota.
         raise ProblemError(
             "quota_exceeded", "concurrent submissions have reserved the remaining quota; try again"
         )
     try:
-        future = _propose(services, few)
+        future = _propose(services, submission)
     except BaseException:
         services.under_way.end(quotas)
         raise
@@ -139,14 +139,17 @@ def submit_fast(services: Services, few: FastSubmission) -> Submitting:
     return future
 
 
-def _propose(services: Services, few: FastSubmission) -> Submitting:
-    groups, key = few.groups, few.head.request_key
-    if few.notes is not None:
+def _propose(services: Services, submission: FastSubmission) -> Submitting:
+    groups, key = submission.groups, submission.head.request_key
+    if submission.notes is not None:
         require_notes(services)
     elif not key and len(groups) == 1 and may_gather(groups[0]):
         return services.submissions.submit(groups[0])
-    command, attachments = SubmitJobs(groups), () if few.notes is None else (few.notes,)
+    command, attachments = (
+        SubmitJobs(groups),
+        () if submission.notes is None else (submission.notes,),
+    )
     if key:
-        ttl_ms = few.head.key_ttl_ms(services.settings.idempotency_ttl_seconds)
-        command = SubmitJobs(groups, request_key_of(key), few.fingerprint, ttl_ms)
+        ttl_ms = submission.head.key_ttl_ms(services.settings.idempotency_ttl_seconds)
+        command = SubmitJobs(groups, request_key_of(key), submission.fingerprint, ttl_ms)
     return cast("Submitting", services.submissions.submit_alone(command, *attachments))

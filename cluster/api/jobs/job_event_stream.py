@@ -144,7 +144,7 @@ def _place_in(text: str) -> Place:
     "end with the finished job",
     need=CONTENTS,
     gives="text/event-stream",
-    patience_s=2 * SILENT_SECONDS,
+    forward_timeout_s=2 * SILENT_SECONDS,
     headers=(LAST_EVENT,),
 )
 async def follow_job(call: Call[None, FollowQuery]) -> web.StreamResponse:
@@ -190,7 +190,7 @@ class EventWriter:
     async def run(self, view: JobView) -> None:
         services, loop = self._services, self._loop
         ends_s, led = loop.time() + STREAM_SECONDS_MAX, services.raft.is_leader
-        with services.live.pieces.reader(view.id) as news:
+        with services.live.streams.reader(view.id) as news:
             while services.raft.is_leader or not led:  # Stop if leadership is lost.
                 next_poll_s = loop.time() + POLL_SECONDS
                 self.limit.reschedule(next_poll_s + LATE_SECONDS)
@@ -238,39 +238,40 @@ class EventWriter:
         """If the client has every chunk of a finished attempt, returns an event id that moves it to
         the next attempt."""
         attempt, number = self._events.place
-        if not number or self._services.live.pieces.ends_of(view.id).get(attempt) != number:
+        if not number or self._services.live.streams.ends_of(view.id).get(attempt) != number:
             return b""
         return self._events.move_to((attempt + 1, 0))
 
     def _next_chunks(self, view: JobView) -> bytes:
         sent, (attempt, number) = self._sent(view), self._events.place
-        board = self._services.live.pieces
+        board = self._services.live.streams
         if sent is not None and number and sent.last[0] > attempt and not sent.known(attempt):
             is_awaited = board.is_young and attempt not in board.ends_of(view.id)
-            if is_awaited and not sent.is_whole:
+            if is_awaited and not sent.is_complete:
                 return b""  # The worker of the reader's attempt may still report where it ended.
         return self._events.chunk_events(sent)
 
     def _sent(self, view: JobView) -> BufferedStream | None:
-        return self._services.live.pieces.sent(view.id, view.worker_id, view.attempt)
+        return self._services.live.streams.sent(view.id, view.worker_id, view.attempt)
 
     def _may_lack_some(self, view: JobView) -> bool:
         """Returns whether the worker may still resend the job's last chunks to this new leader."""
         place = self._events.place
-        if place == START or place[0] > view.attempt or not self._services.live.pieces.is_young:
+        if place == START or place[0] > view.attempt or not self._services.live.streams.is_young:
             return False
         sent = self._sent(view)
         if sent is not None and place < sent.last:
             return True
-        if self._was_silent(view) and self._services.live.pieces.has_led_since(view.finished_ms):
+        if self._was_silent(view) and self._services.live.streams.has_led_since(view.finished_ms):
             return False
-        return sent is None or not (sent.is_whole or sent.over >= view.attempt)
+        return sent is None or not (sent.is_complete or sent.over >= view.attempt)
 
     def _was_silent(self, view: JobView) -> bool:
-        """Whether the job has sent nothing since the last attempt that the reader has in full. Its
-        worker lives and would still have the pieces, but has reported none to this leader."""
+        """Returns whether the job has sent nothing since the last attempt that the reader has in
+        full. Its worker is alive and would still have the chunks, but has reported none to this
+        leader."""
         services, (attempt, number) = self._services, self._events.place
-        ends = services.live.pieces.ends_of(view.id)
+        ends = services.live.streams.ends_of(view.id)
         if number or any(count for each, count in ends.items() if each >= attempt):
             return False
         is_recent = services.raft.now_ms - view.finished_ms < KEPT_S * 1000

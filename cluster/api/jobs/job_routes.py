@@ -193,7 +193,7 @@ async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
     need=READ_QUEUE,
     often=True,
     answer=wire.JobView,
-    patience_s=330.0,
+    forward_timeout_s=330.0,
 )
 async def get_job(call: Call[None, WaitQuery]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
@@ -208,7 +208,7 @@ async def get_job(call: Call[None, WaitQuery]) -> web.Response:
     "Show what a job returned",
     need=CONTENTS,
     often=True,
-    patience_s=330.0,
+    forward_timeout_s=330.0,
 )
 async def get_result(call: Call[None, WaitQuery]) -> wire.ResultAnswer:
     job_id = parse_job_id(call.path("job_id"))
@@ -270,7 +270,7 @@ def require_done(result: PerJob) -> None:
     often=True,
     answer=wire.JobView,
     headers=(ASKED,),
-    tells=(UNDO,),
+    response_headers=(UNDO,),
     problems=("not_cancellable",),
 )
 async def cancel_job(call: Call[Empty, Query]) -> web.Response:
@@ -290,7 +290,7 @@ async def cancel_job(call: Call[Empty, Query]) -> web.Response:
     once=True,
     answer=wire.JobView,
     headers=(ASKED,),
-    tells=(UNDO,),
+    response_headers=(UNDO,),
     problems=("not_retryable",),
 )
 async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
@@ -337,7 +337,7 @@ def retry_command(
     run_at_ms = services.clock.now_ms() + ms(delay_s) if delay_s else 0
     # Below this level, an explicit release is still set, so that the command is rejected instead of
     # being misread by older members.
-    says_release = changes.release is not None or services.raft.feature_level >= RELAYS
+    sets_release = changes.release is not None or services.raft.feature_level >= RELAYS
     return RetryJobs(
         job_ids,
         run_at_ms,
@@ -348,7 +348,7 @@ def retry_command(
             changes.max_retries,
             None if changes.timeout_seconds is None else ms(changes.timeout_seconds),
         ),
-        release=asked_release(changes) if says_release else None,
+        release=asked_release(changes) if sets_release else None,
     )
 
 

@@ -22,7 +22,7 @@ from quorate.wire.parsing.name_validation import is_printable
 CHARACTERS_AT_ONCE = 1 << 20
 NEEDS = "keys", "costs", "resources", "requires", "avoids", "prefers", "release"
 SIDE_TABLE_FIELDS = (*NEEDS, "description", "metadata")
-_beside, _NONE = attrgetter(*SIDE_TABLE_FIELDS), (None,) * len(SIDE_TABLE_FIELDS)
+_side_table_values, _NONE = attrgetter(*SIDE_TABLE_FIELDS), (None,) * len(SIDE_TABLE_FIELDS)
 _needs, _NO_NEEDS = attrgetter(*NEEDS), (None,) * len(NEEDS)
 
 Keyed = JobRequest | LaterRequest | JobPatchRequest
@@ -30,7 +30,7 @@ Keyed = JobRequest | LaterRequest | JobPatchRequest
 
 def is_keyed(request: JobRequest) -> bool:
     """Returns whether the request has keys, worker requirements, a description or metadata."""
-    return _beside(request) != _NONE
+    return _side_table_values(request) != _NONE
 
 
 def needs_something(request: JobRequest) -> bool:
@@ -102,9 +102,9 @@ def are_labels(keys: Mapping[str, str]) -> bool:
 def only_keys(request: JobRequest) -> dict[str, str] | None:
     """Returns the request's keys if they are valid and it has no requirements or notes."""
     keys, request.keys = request.keys, None
-    says_more = is_keyed(request)
+    has_key_options = is_keyed(request)
     request.keys = keys
-    return None if says_more or keys is None or not are_labels(keys) else keys
+    return None if has_key_options or keys is None or not are_labels(keys) else keys
 
 
 def without_keys(request: JobRequest) -> None:

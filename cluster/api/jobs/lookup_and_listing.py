@@ -148,7 +148,7 @@ async def _find(services: Services, job_id: int) -> JobView:
     view = views.job(services.raft.state, job_id)
     if view is not None:
         return view
-    await services.raft.whole()
+    await services.raft.between_entries()
     finished = services.history.get(job_id)
     is_known = views.is_known(services.raft.state, job_id)
     if finished is None and is_known:
@@ -165,7 +165,7 @@ async def _find(services: Services, job_id: int) -> JobView:
 def find_in_memory(services: Services, job_id: int) -> JobView | None:
     """Returns the job if it can be found without waiting. The caller must check permissions."""
     view = views.job(services.raft.state, job_id)
-    if view is not None or not services.raft.is_whole:
+    if view is not None or not services.raft.is_between_entries:
         return view
     finished = services.history.get(job_id)
     return None if finished is None else finished_view(finished)
@@ -252,7 +252,7 @@ def encode_cursor(before_id: int) -> str:
 
 
 def decode_cursor(cursor: str) -> int:
-    """The id below which the next page starts; 0 for the first page."""
+    """Returns the id below which the next page starts, or 0 for the first page."""
     return place_in(cursor, b"i", int) if cursor else 0
 
 
@@ -270,7 +270,7 @@ def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
 async def kinds_of(services: Services, wanted: JobFilter) -> Kinds:
     """Finds the kinds of job that match the filter, for `views.jobs`, without blocking the loop."""
     kinds = Kinds(services.raft.state, wanted)
-    await Slices(services.clock).run(kinds.look())
+    await Slices(services.clock).run(kinds.scan())
     return kinds
 
 
@@ -339,7 +339,7 @@ async def _round(
         past = await _past(services, wanted, before_id, limit + 1)
         found.append([*past])
         while ended := [i for i in chain(*found) if i not in past and views.is_over(state, i)]:
-            await services.raft.whole()
+            await services.raft.between_entries()
             for job_id in ended:
                 row = await services.history.lookup(job_id)
                 past[job_id] = None if row is None else finished_view(row)
@@ -356,7 +356,7 @@ async def _round(
 async def _past(
     services: Services, wanted: JobFilter, before_id: int, limit: int
 ) -> dict[int, JobView | None]:
-    await services.raft.whole()
+    await services.raft.between_entries()
     rows = await services.history.list(
         wanted.status or None,
         wanted.queue or None,

@@ -68,7 +68,7 @@ SENDING: dict[str, Any] = {
     "answer": wire.SentMessage,
     "status": 201,
     "headers": (IDEMPOTENCY_KEY, KEY_TTL),
-    "patience_s": 330.0,
+    "forward_timeout_s": 330.0,
     "problems": (
         "unknown_job", "job_ended", "mailbox_closed", "mailbox_full", "feature_level",
         "idempotency_mismatch",
@@ -135,7 +135,7 @@ def _command(call: Call[Any, SendQuery]) -> SendMessage:
 
 
 def _answered_before(services: Services, command: SendMessage) -> Result | None:
-    """A repeated request gets its first answer, even if the job has ended since."""
+    """Returns the original result if the request is a repeat, even if the job has ended since."""
     request = SubmitJobs([], command.request_key, command.fingerprint)
     return find_request(services.raft.state, request) if command.request_key else None
 
@@ -309,7 +309,7 @@ async def _after_waiting(
     "/v1/jobs/{job_id}/messages/{message_id}",
     "Show a message; with `wait`, once it has a reply or its job has ended",
     need=CONTENTS,
-    patience_s=330.0,
+    forward_timeout_s=330.0,
     problems=("unknown_message",),
 )
 async def get_message(call: Call[None, WaitQuery]) -> wire.MessageView:
@@ -401,7 +401,7 @@ async def get_mailbox(call: Call[None, ReadQuery]) -> wire.MailboxView:
     "/v1/jobs/{job_id}/state/{name}",
     "Show a value that a function has published; with `wait`, once it exists or the job has ended",
     need=CONTENTS,
-    patience_s=330.0,
+    forward_timeout_s=330.0,
 )
 async def get_state(call: Call[None, WaitQuery]) -> wire.StateView:
     services, name, job_id = call.services, call.path("name"), await _job_id(call)

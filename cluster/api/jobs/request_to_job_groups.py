@@ -115,7 +115,7 @@ def priority_of(value: int | str | UnsetType | None) -> int:
 
 
 def payload_of(payload: Raw | UnsetType, settings: Settings, advice: str = BY_ADDRESS) -> bytes:
-    """The payload's JSON text. Raises ProblemError when it is larger than the limit."""
+    """Returns the payload's JSON text. Raises ProblemError when it is larger than the limit."""
     if payload is UNSET:
         return ABSENT
     text = given(bytes(payload))

@@ -32,7 +32,8 @@ NO_ROOM = f"the cluster is short of room for step results. {ADVICE}"
 
 
 def _read(name: bytes) -> Any:
-    """The name of a step. Earlier releases saved names such as 1e999, which are shown as text."""
+    """Decodes the name of a step. Earlier releases saved names such as 1e999, which are shown as
+    text."""
     try:
         return msgspec.json.decode(name)
     except msgspec.DecodeError:
@@ -89,8 +90,8 @@ async def steps_for(
 
 
 def has_left_for_room(view: JobView) -> bool:
-    """Whether a function has left its worker before it saved anything. It does so only to wait for
-    room. Any other attempt that ends is recorded."""
+    """Returns whether a function has left its worker before it saved anything. It does so only to
+    wait for room. Any other attempt that ends is recorded."""
     if view.state != lifecycle.RETRYING or view.is_away or view.error_type:
         return False
     return all(each.number != view.attempt for each in view.attempts or ())

@@ -61,7 +61,7 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
         keys[place] = stored_key(key.removesuffix(given) + hidden, group.spec.name) + CACHED
         holder = views.key_holder(state, keys[place])
         if holder and mode == ON_CONFLICT_RETURN and views.job(state, holder) is None:
-            await services.raft.whole()
+            await services.raft.between_entries()
             if await services.history.lookup(holder) is None:
                 mode = ON_CONFLICT_REPLACE
     force_setattr(group, "on_conflict", mode)

@@ -89,8 +89,8 @@ async def why_job(call: Call[None, Query]) -> Why:
         passes = all(each.kind == "passes" and each.gate not in UNFORESEEN for each in obstacles)
         if turn_ms is not None and passes:
             soonest_ms = wait_reasons.soonest_ms(services.raft.state, view, position)
-            moments = [max(now_ms + each, soonest_ms) for each in turn_ms]
-            estimate = StartEstimate(*map(time_field, moments))
+            start_times = [max(now_ms + each, soonest_ms) for each in turn_ms]
+            estimate = StartEstimate(*map(time_field, start_times))
     text = (
         "; ".join(each.detail for each in obstacles)
         or "nothing blocks the job: it is about to start"

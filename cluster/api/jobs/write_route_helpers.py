@@ -96,7 +96,7 @@ _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
 
 def request_key(request: web.Request, raw: bytes, services: Services) -> RequestKey:
-    """The request's idempotency key. Raises ProblemError when a header is malformed."""
+    """Returns the request's idempotency key. Raises ProblemError when a header is malformed."""
     ttl_ms, key = _ttl_ms(request, services), idempotency_key(request)
     if not key:
         return NO_KEY
@@ -310,7 +310,7 @@ async def earlier_result_if_full(
 
 
 def ids_of(result: Submitted) -> Sequence[int]:
-    """The ids of a submission, in its order; 0 stands for a refused unique key."""
+    """Returns the ids of a submission, in its order; 0 stands for a refused unique key."""
     if result.ids is not None:
         return result.ids
     return range(result.first, result.first + result.count)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.no_auth_warning import access_warnings
-from cluster.api.access.principals import STRANGER, WHO
+from cluster.api.access.principals import UNAUTHENTICATED, WHO
 from cluster.api.access.role_permissions import OPEN
 from cluster.api.access.secrets import secret_warnings
 from cluster.api.channels import channel_warnings
@@ -67,5 +67,5 @@ async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
     checks = {name: not reason for name, reason in checks_of(call.services).items()}
     # Warnings name other nodes, addresses and folders.
     return HealthAnswer(
-        "ok", checks, public if WHO.get() == STRANGER else warnings_of(call.services)
+        "ok", checks, public if WHO.get() == UNAUTHENTICATED else warnings_of(call.services)
     )

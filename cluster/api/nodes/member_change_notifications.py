@@ -27,7 +27,7 @@ class MemberChanges:
         self._is_closed = False
 
     def listen(self, listener: Callable[[], None]) -> None:
-        """`listener()` is called after every change until `forget`."""
+        """Registers `listener`, which is called after every change until `forget`."""
         self._listeners.add(listener)
         if self._timer is None and not self._is_closed:
             self._known = self._raft.addresses()

@@ -142,7 +142,7 @@ class MembersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     "/v1/cluster/members",
     "List the members; with `wait` and `epoch`, long-poll until they change",
     need=READ_QUEUE,
-    patience_s=WAIT_SECONDS_MAX + 30.0,
+    forward_timeout_s=WAIT_SECONDS_MAX + 30.0,
 )
 async def list_members(call: Call[None, MembersQuery]) -> MembersAnswer:
     query = call.query

@@ -47,7 +47,8 @@ class PeerHistoryClient:
     def __init__(
         self, token: Callable[[], str | None] = lambda: None, trusted: ssl.SSLContext | bool = True
     ) -> None:
-        """`token()` returns this node's credential, or None if access control is off."""
+        """Creates the client. `token()` returns this node's credential, or None if access control
+        is off."""
         self._token = token
         self._trusted = trusted
         self._session: aiohttp.ClientSession | None = None

@@ -56,7 +56,7 @@ async def follow_log(call: Call[None, FeedQuery]) -> web.StreamResponse:
         return response
     services.log_readers += 1
     try:
-        await services.raft.whole()
+        await services.raft.between_entries()
         with LogFeed(services.raft, call.query.after) as feed:
             await response.prepare(call.request)
             with contextlib.suppress(ConnectionError):

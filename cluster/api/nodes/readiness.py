@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.actors.maintenance.missing_leader_logging import reached
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import STRANGER, WHO
+from cluster.api.access.principals import UNAUTHENTICATED, WHO
 from cluster.machine import views
 
 
@@ -33,11 +33,12 @@ def _leader_known(services: Services) -> str:
         return ""
     message = "no leader is known here"
     # Do not reveal the members' addresses to a caller without a key.
-    return message if WHO.get() == STRANGER else f"{message}, {reached(services.raft)}"
+    return message if WHO.get() == UNAUTHENTICATED else f"{message}, {reached(services.raft)}"
 
 
 def _epoch_open(services: Services) -> str:
-    """A node that was elected leads only once its first entry is committed and applied."""
+    """Returns why this node is elected but does not lead yet, or an empty string. A node that was
+    elected leads only once its first entry is committed and applied."""
     raft = services.raft
     if raft.leader_id != raft.node_id or raft.is_leader:
         return ""

@@ -88,7 +88,8 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     )
 
     async def require_permission() -> None:
-        """The region's most complete log survives, and it may have keys that this one lacks."""
+        """Refuse a request without a key unless access control is off on the other nodes too. The
+        region's most complete log survives, and it may have keys that this one lacks."""
         if WHO.get() is ANYBODY:
             app = call.request.app
             await app[GUARD].unapplied.require_off_everywhere(app[SESSION])

@@ -62,7 +62,7 @@ from cluster.api.schedules.inherited_task_options import (
     with_omissions,
     with_run_index,
 )
-from cluster.api.schedules.render import definition_of, render_times, whole_definition
+from cluster.api.schedules.render import definition_of, full_definition, render_times
 from cluster.api.schedules.request_to_plan import (
     adopt_anchors,
     plan_of,
@@ -99,7 +99,7 @@ ETAG = Header("ETag", "The version of the schedule, for If-Match.")
 TRIES_MAX = 8  # The most tries of an update that conflicts with concurrent updates.
 SOURCES = ("schedule", "every_seconds", "at", "any_of")
 WORK = ("name", "command", "workflow", "template")
-WHOLE_RUN = ("tags", *FOLLOW_UPS)  # the job options that a schedule of workflows has too
+WORKFLOW_RUN_OPTIONS = ("tags", *FOLLOW_UPS)  # the job options that a schedule of workflows has too
 MERGED = ("dst", "retry")  # changed field by field; everything else is replaced as a whole
 
 Outcome = Literal["created", "changed", "unchanged"]
@@ -174,7 +174,7 @@ class RequestedSchedule(NamedTuple):
     author: Omissions | None = None
 
 
-def whole(services: Services, request: wire.ScheduleRequest) -> RequestedSchedule:
+def requested_schedule(services: Services, request: wire.ScheduleRequest) -> RequestedSchedule:
     if request.name is not UNSET and len(templates(services.raft.state)):
         from cluster.api.schedules.scheduled_workflows import with_template_named
 
@@ -317,7 +317,7 @@ async def create(
     await asyncio.sleep(0)  # Yield between steps that are slow for thousands of times.
     refuse_past_times(plan_of(request, now_ms), request, now_ms)
     await asyncio.sleep(0)
-    command = await command_for(services, whole(services, request), schedule_id)
+    command = await command_for(services, requested_schedule(services, request), schedule_id)
     async with room_for_schedule(services):
         result: Result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
@@ -371,7 +371,7 @@ async def _note_omissions(services: Services, view: ScheduleView, command: PutSc
 
 def _stored_definition(services: Services, schedule_id: str) -> bytes:
     view = views.schedule(services.raft.state, schedule_id)
-    return whole_definition(view) if view is not None else b""
+    return full_definition(view) if view is not None else b""
 
 
 def _version(services: Services, result: Scheduled, before: ScheduleView | None) -> int:
@@ -459,7 +459,7 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
 
 
 def same(view: ScheduleView, command: PutSchedule) -> bool:
-    """Whether the command's definition equals the stored one."""
+    """Returns whether the command's definition equals the stored one."""
     return (
         view.spec == command.spec
         and same_work(view, command)
@@ -474,8 +474,8 @@ def same(view: ScheduleView, command: PutSchedule) -> bool:
 
 
 def same_work(view: ScheduleView, command: PutSchedule) -> bool:
-    """Whether the payloads are equal, or the workflows. The stored steps may be encrypted, so their
-    digests are compared."""
+    """Returns whether the payloads or the workflows are equal. The stored steps may be encrypted,
+    so their digests are compared."""
     old, new = view.workflow, workflow_of(command)
     if old is None or new is None:
         return old is new and literal(view.payload) == literal(command.payload)
@@ -607,7 +607,11 @@ def _drop_replaced_work(
     given = _given_work(fields)
     dropped: list[str] = []
     if was_workflow or given & {"workflow", "template"}:
-        dropped += ["name", "payload", *(each for each in OPTIONS if each not in WHOLE_RUN)]
+        dropped += [
+            "name",
+            "payload",
+            *(each for each in OPTIONS if each not in WORKFLOW_RUN_OPTIONS),
+        ]
     if given:
         dropped += ["workflow", "template", "template_version"]
     if given - {"template"}:

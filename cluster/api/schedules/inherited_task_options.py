@@ -108,8 +108,8 @@ def nothing_omitted(request: wire.ScheduleRequest) -> Omissions:
 
 
 def _given(job: Any, path: str = "") -> Iterator[str]:
-    """The options that a request gives, as `queue` or `on_success/queue`. No declaration applies to
-    a shell command, so all of its options count as given."""
+    """Yields the options that a request gives, as `queue` or `on_success/queue`. No declaration
+    applies to a shell command, so all of its options count as given."""
     for name in OPTIONS if job.command is not None else given_options(job):
         yield path + name
     for name in FOLLOW_UPS:
@@ -131,8 +131,8 @@ def _option(path: str) -> str:
 def after_change(
     services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
 ) -> Omissions | None:
-    """The record after a partial change. `request` is the changed definition before defaults are
-    filled in, and `names` are the fields that were changed."""
+    """Returns the record of omitted options after a partial change. `request` is the changed
+    definition before defaults are filled in, and `names` are the fields that were changed."""
     if services.raft.feature_level < ISOLATION:
         return None
     old, who = omissions_of(services, view.id), WHO.get()
@@ -140,8 +140,8 @@ def after_change(
     given = {path for path in before if _option(path) not in names}
     given |= {path for path in _given(request) if _option(path) in names or "command" in names}
     if old is None:
-        is_whole = given.issuperset(_all_options(request))
-        return None if is_whole else _of_current_key(given, has_defaults=True)
+        gives_all = given.issuperset(_all_options(request))
+        return None if gives_all else _of_current_key(given, has_defaults=True)
     is_confined = bool(who.queues) and not who.has_tenant
     if not is_confined and not any(name in names for name in ("queue", *FOLLOW_UPS)):
         return replace(old, given=tuple(sorted(given)))  # the limits of the first key still hold
@@ -157,7 +157,7 @@ def after_change(
 
 
 def changed_options(view: ScheduleView, request: wire.ScheduleRequest) -> set[str]:
-    """The options in which a request differs from the stored schedule."""
+    """Returns the options in which a request differs from the stored schedule."""
     stored = request_of(view)
     names = {name for name in OPTIONS if getattr(request, name) != getattr(stored, name)}
     own_tags = [
@@ -218,7 +218,7 @@ def _only_given(job: Any, given: Collection[str], path: str = "") -> Any:
 def with_current_defaults(
     services: Services, put: PutSchedule, omissions: Omissions, stored: ScheduleView | None
 ) -> PutOpenSchedule:
-    """The command with the declared options in place of those that were left out. Raises
+    """Returns the command with the declared options in place of those that were left out. Raises
     ProblemError and KeyMissing."""
     with on_behalf(omissions, split_tags(put.spec)[1] or ""):
         bare = _only_given(request_of(put), omissions.given)
@@ -245,8 +245,8 @@ def with_current_defaults(
 async def _with_current_workflow(
     services: Services, put: PutOpenSchedule, omissions: Omissions, stored: ScheduleView
 ) -> PutOpenSchedule:
-    """The command with the workflow built from the current template and declarations. Raises
-    ProblemError and KeyMissing."""
+    """Returns the command with the workflow built from the current template and declarations.
+    Raises ProblemError and KeyMissing."""
     from cluster.api.schedules.scheduled_workflows import build, without_job_options
 
     with on_behalf(omissions, split_tags(put.spec)[1] or ""):
@@ -264,7 +264,7 @@ def _options(definition: ScheduleView | PutSchedule) -> tuple[object, ...]:
 
 
 async def _update(services: Services, schedule_id: str) -> PutOpenSchedule | None:
-    """The command that brings a schedule up to date. None: it is up to date."""
+    """Returns the command that brings a schedule up to date, or None if it is up to date."""
     view = views.schedule(services.raft.state, schedule_id)
     omissions = omissions_of(services, schedule_id)
     assert view is not None and omissions is not None
@@ -293,7 +293,8 @@ def _tasks(name: str, *follow_ups: Callback | None) -> Iterator[str]:
 
 
 def _basis(services: Services, schedule_id: str, only: Collection[str] | None) -> int | None:
-    """A hash of everything that the options follow from. None: no declaration concerns them."""
+    """Returns a hash of everything that the options are derived from, or None if no declaration
+    concerns them."""
     tables = services.raft.state.tables
     row, omissions = tables.schedules.get(schedule_id), omissions_of(services, schedule_id)
     if row is None or omissions is None:
@@ -356,7 +357,8 @@ async def follow_declarations(
 
 
 async def _store(services: Services, commands: list[PutOpenSchedule]) -> bool:
-    """A command is refused if its schedule has fired or was changed in the meantime."""
+    """Proposes the commands, and returns whether all were accepted. A command is refused if its
+    schedule has fired or was changed in the meantime."""
     token = SIGNER.set("")  # the cluster makes this change, not the worker's key
     try:
         results = await asyncio.gather(*map(services.proposer.propose, commands))

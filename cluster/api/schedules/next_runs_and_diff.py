@@ -69,8 +69,7 @@ async def preview_schedule(call: Call[wire.PreviewRequest, Query]) -> wire.Forec
 
 
 def _check_job(request: wire.PreviewRequest, settings: Settings) -> None:
-    """The fields of the job may be left out, but those that are given must be valid. Raises
-    ProblemError."""
+    """Validates the job fields that are given. Any of them may be left out. Raises ProblemError."""
     spec_of(replace(request, name="preview") if request.name is UNSET else request, settings)
     callback_of(request.on_success, "/on_success", settings)
     callback_of(request.on_failure, "/on_failure", settings)

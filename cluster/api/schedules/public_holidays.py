@@ -32,7 +32,7 @@ def holidays_of(request: ImportRequest) -> Named:
 
 
 def release() -> str:
-    """The version of the package, for the record of where dates came from."""
+    """Returns the version of the holidays package, which is recorded as the source of the dates."""
     return str(_library().__version__)
 
 

@@ -167,7 +167,7 @@ def explanation(plan: Plan, schedule_id: str) -> str:
     return _explanation(plan, schedule_id if is_drawn(plan) else "")
 
 
-def whole_definition(view: ScheduleView) -> bytes:
+def full_definition(view: ScheduleView) -> bytes:
     """Returns the definition as JSON, with tenant prefixes and with payloads in their stored,
     possibly encrypted, form."""
     who = WHO.set(ANYBODY)

@@ -90,14 +90,14 @@ def _trigger(request: TriggerRequest, place: str, anchor_ms: int) -> Trigger:
     return Trigger(at_ms=tuple(sorted(set(times))))
 
 
-def _epoch_ms(moment: datetime) -> int:
+def _epoch_ms(timestamp: datetime) -> int:
     """Converts to epoch milliseconds without validation, because there may be tens of thousands."""
-    return round(moment.timestamp() * 1000)
+    return round(timestamp.timestamp() * 1000)
 
 
-def timestamp_ms(moment: datetime, pointer: str) -> int:
+def timestamp_ms(timestamp: datetime, pointer: str) -> int:
     """Converts to epoch milliseconds. Raises ProblemError for a time before 1970."""
-    epoch_ms = instant_ms(moment, pointer)
+    epoch_ms = instant_ms(timestamp, pointer)
     if epoch_ms < 0:
         raise refuse(pointer, "this time is before 1970, which is the earliest supported year")
     return epoch_ms
@@ -137,7 +137,7 @@ def _window(request: WindowRequest | BlackoutRequest, place: str) -> Window:
 
 
 def _time_of_day_s(text: str, pointer: str) -> int:
-    """Seconds since local midnight. Raises ProblemError."""
+    """Returns the seconds since local midnight. Raises ProblemError."""
     try:
         return time_of_day_s(text)
     except ValueError as error:
@@ -228,12 +228,13 @@ def adopt_anchors(plan: Plan, request: wire.ScheduleRequest, stored: Plan) -> Pl
 
 
 def needs_final_id(plan: Plan) -> bool:
-    """Whether the schedule's id decides when it runs, so that it must be known beforehand."""
+    """Returns whether the schedule's id decides when it runs, so that it must be known
+    beforehand."""
     return is_drawn(plan) or plan.jitter_ms > 0
 
 
 def is_drawn(plan: Plan) -> bool:
-    """Whether an expression may have an `H`, which depends on the id."""
+    """Returns whether an expression may have an `H`, which depends on the id."""
     return any("h" in trigger.cron.lower() for trigger in (*plan.triggers, *plan.unless))
 
 

@@ -195,8 +195,8 @@ async def schedule_timeline(call: Call[None, TimelineQuery]) -> wire.ScheduleTim
     events = await services.history.schedule_events(schedule_id, place.seq or None, limit + 1)
     runs = await runs_of(services, schedule_id, None, place.job_id, limit + 1)
     view = views.schedule(services.raft.state, schedule_id)
-    noun = "job" if view is None or view.workflow is None else "workflow"
-    entries = [_of_event(event) for event in events] + [_of_run(run, noun) for run in runs]
+    resource = "job" if view is None or view.workflow is None else "workflow"
+    entries = [_of_event(event) for event in events] + [_of_run(run, resource) for run in runs]
     if not events and not call.query.cursor and view is not None:
         # A node that joined recently has no history yet.
         entries += [_of_ring(event) for event in view.events]
@@ -241,11 +241,11 @@ def _of_ring(event: ScheduleEvent) -> TimelineEntry:
     return TimelineEntry(event.at_ms, _answer(event), 0, 0)
 
 
-def _of_run(view: JobView, noun: str) -> TimelineEntry:
+def _of_run(view: JobView, resource: str) -> TimelineEntry:
     launched = ScheduleEvent(
         view.created_ms, "launched", view.nominal_ms, view.nominal_ms, job_id=view.id
     )
-    event = replace(_answer(launched), text=f"started: {noun} {view.id}")
+    event = replace(_answer(launched), text=f"started: {resource} {view.id}")
     return TimelineEntry(view.created_ms, event, 0, view.id)
 
 

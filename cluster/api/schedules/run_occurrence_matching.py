@@ -31,8 +31,8 @@ class Matching(NamedTuple):
 
 
 def is_regular(runs: Sequence[RunRecord]) -> bool:
-    """Whether these runs of a date, oldest first, follow each other at one interval. If they do,
-    none supersedes another, and the plan need not be evaluated."""
+    """Returns whether these runs of a date, oldest first, follow each other at one interval. If
+    they do, none supersedes another, and the plan need not be evaluated."""
     planned = [run for run in runs if run.kind != "triggered"]
     return all(
         later.nominal_ms - later.start_ms == run.nominal_ms - run.start_ms
@@ -42,7 +42,8 @@ def is_regular(runs: Sequence[RunRecord]) -> bool:
 
 
 def match(runs: Sequence[RunRecord], starts: dict[int, int], timezone: str) -> Matching:
-    """`starts` maps the date's occurrences, in order, to the starts of their data intervals."""
+    """Matches the runs of a date to its occurrences. `starts` maps the date's occurrences, in
+    order, to the starts of their data intervals."""
     nominals = list(starts)
     times = [_time_of_day(each, timezone) for each in nominals]
 
@@ -73,7 +74,7 @@ def match(runs: Sequence[RunRecord], starts: dict[int, int], timezone: str) -> M
 
     counted = [run for group in groups.values() for run in group]
     outdated = [run for run in counted if not is_current(run)]
-    has_whole_date = _fill(outdated, DAY_MS)
+    covers_date = _fill(outdated, DAY_MS)
     by_occurrence = {}
     for at, start_ms in starts.items():
         group = groups.get(at, [])
@@ -81,7 +82,7 @@ def match(runs: Sequence[RunRecord], starts: dict[int, int], timezone: str) -> M
             by_occurrence[at] = group
         elif around := [r for r in outdated if 0 < r.start_ms <= start_ms and at <= r.nominal_ms]:
             by_occurrence[at] = group + around
-        elif has_whole_date:
+        elif covers_date:
             by_occurrence[at] = group + outdated
     return Matching(sorted(counted + triggered, key=lambda run: run.nominal_ms), by_occurrence)
 
@@ -106,7 +107,7 @@ def _place(run: RunRecord, times: Sequence[int]) -> int:
 
 
 def _overlap(one: RunRecord, other: RunRecord) -> bool:
-    """Whether two data intervals overlap. Runs of one plan never do."""
+    """Returns whether two data intervals overlap. Runs of one plan never do."""
     return 0 < one.start_ms < other.nominal_ms and 0 < other.start_ms < one.nominal_ms
 
 
@@ -119,6 +120,7 @@ def _length(start_ms: int, nominal_ms: int) -> int:
 
 
 def _fill(runs: Sequence[RunRecord], length_ms: int) -> bool:
-    """Whether the intervals of these runs add up to that length, so that no run is missing."""
+    """Returns whether the intervals of these runs add up to that length, so that no run is
+    missing."""
     lengths = [_length(run.start_ms, run.nominal_ms) for run in runs if run.start_ms]
     return bool(lengths) and sum(lengths) + min(min(lengths) // 2, CLOCK_CHANGE_MS) >= length_ms

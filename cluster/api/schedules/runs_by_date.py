@@ -137,8 +137,8 @@ async def _latest_runs(
             await slices.step()
             runs = all_runs
             if not is_regular(runs):
-                starts, is_whole = await _occurrences(services, view, day, MATCHED_MAX)
-                runs = match(runs, starts, view.plan.timezone).runs if is_whole else runs
+                starts, is_complete = await _occurrences(services, view, day, MATCHED_MAX)
+                runs = match(runs, starts, view.plan.timezone).runs if is_complete else runs
             found += (r for r in runs if r.nominal_ms < before_ms and period.has(r.nominal_ms, day))
         for run in sorted(found, key=lambda each: each.nominal_ms, reverse=True):
             yield run
@@ -177,9 +177,9 @@ async def _occurrences(
     """Returns the occurrences of a date with their interval starts, and whether these are all."""
     plan, planner = view.plan, services.planner
     from_ms, until_ms = (bound_ms(plan.timezone, day, "/from", later) for later in (0, 1))
-    nominals, is_whole = await planner.nominals(plan, view.id, from_ms, until_ms, count_max)
+    nominals, is_complete = await planner.nominals(plan, view.id, from_ms, until_ms, count_max)
     first_ms = await planner.interval_start(plan, view.id, nominals[0]) if nominals else 0
-    return dict(zip(nominals, (first_ms, *nominals), strict=False)), is_whole
+    return dict(zip(nominals, (first_ms, *nominals), strict=False)), is_complete
 
 
 async def runs_by_occurrence(
@@ -193,8 +193,8 @@ async def runs_by_occurrence(
             by_date.setdefault(day, []).extend(runs)
     found: dict[int, list[RunRecord]] = {}
     for day, runs in by_date.items():
-        starts, is_whole = await _occurrences(services, view, day, MATCHED_MAX)
-        if is_whole:
+        starts, is_complete = await _occurrences(services, view, day, MATCHED_MAX)
+        if is_complete:
             found |= match(runs, starts, view.plan.timezone).by_occurrence
         else:
             found |= {run.nominal_ms: [run] for run in runs}

@@ -46,18 +46,18 @@ from cluster.api.schedules.create_and_update import (
     find,
     known,
     named,
+    requested_schedule,
     resume,
     same,
     update,
     version_asked,
-    whole,
 )
 from cluster.api.schedules.query_parameters import SchedulesQuery
 from cluster.api.schedules.render import (
     changed_answer,
+    full_definition,
     resumed_answer,
     schedule_answer,
-    whole_definition,
 )
 from cluster.api.schedules.request_to_plan import needs_final_id, plan_of, schedule_request
 from cluster.api.undo.begin_undoable_operation import UNDO, open_undo
@@ -90,7 +90,7 @@ _decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
     answer=wire.ScheduleView,
     status=201,
     headers=(IDEMPOTENCY_KEY,),
-    tells=(ETAG,),
+    response_headers=(ETAG,),
     problems=("conflict", "idempotency_mismatch"),
 )
 async def create_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
@@ -148,7 +148,9 @@ async def _made_before(
     existing = known(services, schedule_id)
     if existing is None:
         return None
-    command = await draft(services, whole(services, request).request, schedule_id, existing)
+    command = await draft(
+        services, requested_schedule(services, request).request, schedule_id, existing
+    )
     if not same(existing, command) and declared_since(services, request, existing.created_ms):
         command = await draft(services, as_first_stored(request, existing), schedule_id, existing)
     return existing if same(existing, command) else None
@@ -194,7 +196,7 @@ def _answers(
     "/v1/schedules/{schedule_id}",
     "Show a schedule",
     need=READ_QUEUE,
-    tells=(ETAG,),
+    response_headers=(ETAG,),
     answer=wire.ScheduleView,
 )
 async def get_schedule(call: Call[None, Query]) -> web.Response:
@@ -210,7 +212,7 @@ async def get_schedule(call: Call[None, Query]) -> web.Response:
     answer=wire.ScheduleChange,
     also=(ExtraResponse(201, wire.ScheduleChange, "The schedule was created"),),
     headers=(IF_MATCH, IF_NONE_MATCH),
-    tells=(ETAG,),
+    response_headers=(ETAG,),
     places={"schedule_id": wire.ScheduleId},
     problems=("conflict", "version_mismatch"),
 )
@@ -222,7 +224,7 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
         raise refuse(
             "/id", f"{schedule_id!r:.130} is not a valid schedule id: write {SCHEDULE_ID_RULE}"
         )
-    wanted = whole(call.services, named(call.body, schedule_id))
+    wanted = requested_schedule(call.services, named(call.body, schedule_id))
     condition = condition_of(call.request)
     return _changed(await update(call.services, schedule_id, lambda _: wanted, condition))
 
@@ -237,7 +239,7 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
     changes=True,
     answer=wire.ScheduleChange,
     headers=(IF_MATCH,),
-    tells=(ETAG,),
+    response_headers=(ETAG,),
     problems=("version_mismatch",),
 )
 async def change_schedule(call: Call[None, Query]) -> web.Response:
@@ -268,7 +270,7 @@ def _changed(stored: Stored) -> web.Response:
     "Delete a schedule; the jobs that it started are kept",
     need=SUBMIT_QUEUE,
     headers=(IF_MATCH,),
-    tells=(UNDO,),
+    response_headers=(UNDO,),
     status=204,
     problems=("version_mismatch",),
 )
@@ -278,7 +280,7 @@ async def delete_schedule(call: Call[None, Query]) -> web.Response:
     view = views.schedule(call.services.raft.state, schedule_id)
     level = call.services.raft.feature_level
     undo = await open_undo(call.services, "delete schedule", view is not None)
-    with replacing(lambda: whole_definition(view) if view is not None else b"", level):
+    with replacing(lambda: full_definition(view) if view is not None else b"", level):
         await propose(call.services, DeleteSchedule(schedule_id, version, undo.id))
     return web.Response(status=204, headers=undo.headers)
 
@@ -290,7 +292,7 @@ async def delete_schedule(call: Call[None, Query]) -> web.Response:
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleView,
     headers=(IF_MATCH,),
-    tells=(ETAG,),
+    response_headers=(ETAG,),
     problems=("version_mismatch",),
 )
 async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
@@ -311,7 +313,7 @@ async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
     need=SUBMIT_QUEUE,
     answer=wire.ScheduleResumed,
     headers=(IF_MATCH,),
-    tells=(ETAG,),
+    response_headers=(ETAG,),
     problems=("version_mismatch",),
 )
 async def resume_schedule(call: Call[Empty, Query]) -> web.Response:

@@ -99,7 +99,8 @@ def _jobs_per_run(schedule: ScheduleView) -> int:
 
 
 def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes) -> JobChanges:
-    """`stored` is the schedule's own payload."""
+    """Returns the job options that the request overrides. `stored` is the schedule's own
+    payload."""
     payload = None if request.payload is UNSET else payload_of(request.payload, services.settings)
     timeout_s = request.timeout_seconds
     if request.queue is not None:

@@ -30,7 +30,7 @@ routes = Routes("templates", NAMES)
 
 @routes.add(
     "POST", f"{ONE}/activate", "Activate another version of a template", need=OPERATE_TENANT,
-    problems=("version_mismatch", "quota_exceeded"), patience_s=60.0,
+    problems=("version_mismatch", "quota_exceeded"), forward_timeout_s=60.0,
 )  # fmt: skip
 async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTemplate:
     """The version is validated again first, and is not activated if it has become invalid. A tenant

@@ -79,7 +79,9 @@ class Conversion:
         payload = after.get("payload")
         # Parameters outside the payload usually have few distinct values, so they are the cache
         # key.
-        self._beside = sorted({name for name, path in self._after if path[0] != "payload"})
+        self._option_parameters = sorted(
+            {name for name, path in self._after if path[0] != "payload"}
+        )
         self._payload = (
             payload if isinstance(payload, dict | list) and PARAM not in payload else None
         )
@@ -98,8 +100,8 @@ class Conversion:
         given, settings = self._values(fields), services.settings
         if self._payload is not None:
             values = values_of(self._content.parameters, given)
-            beside = encode_json([values[name] for name in self._beside])
-            if (known := self._known.get(beside)) is not None:
+            option_values = encode_json([values[name] for name in self._option_parameters])
+            if (known := self._known.get(option_values)) is not None:
                 if self._repeats:
                     require_room(self._after, values, settings)
                 payload = encode_json(filled(self._payload, values))
@@ -111,7 +113,7 @@ class Conversion:
         notes = notes_of(request) if self._has_notes else None
         shape = Shape(group.spec, group.payloads[0], keys_of(request), notes)
         if self._payload is not None and len(self._known) < KNOWN_MAX:
-            self._known[beside] = shape
+            self._known[option_values] = shape
         return shape
 
     def _values(self, fields: dict[str, Any]) -> dict[str, Any]:
@@ -130,7 +132,7 @@ class Conversion:
                 value = PRIORITY_NAMES.get(value, value)
             if value is UNSET or (value is None and new.default is None):
                 continue  # the default, if there is one
-            values[name] = _whole(value) if new.type == "integer" else value
+            values[name] = _as_integer(value) if new.type == "integer" else value
         return values
 
 
@@ -181,7 +183,7 @@ class VersionConverter:
         return decoded("schedule", made)
 
 
-def _whole(value: Any) -> Any:
+def _as_integer(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 

@@ -161,8 +161,8 @@ def _digest(row: Template | None, source: str | None) -> str:
 
 
 def _is_of(row: Template, source: str | None) -> bool:
-    """Whether the template comes from this source. None means a folder, which excludes templates
-    that applications declare."""
+    """Returns whether the template comes from this source. None means a folder, which excludes
+    templates that applications declare."""
     if source is not None:
         return source in row.tags
     return not any(tag.startswith(wire.DECLARED) for tag in row.tags)

@@ -183,7 +183,7 @@ class Migration:
         """Migrates these jobs in batches, and returns how many were changed."""
         changed = 0
         asked = len(ids) if len(ids) > PART_JOBS else 0
-        with one_entry(asked, self._services.raft.feature_level) as tell:
+        with one_entry(asked, self._services.raft.feature_level) as report_count:
             for start in range(0, len(ids), PART_JOBS):
                 if self.done.pending + self.done.replayed + changed >= JOBS_MAX:
                     self.done.more = True
@@ -193,7 +193,7 @@ class Migration:
                     continue
                 # After a failover, the request starts again on the new leader.
                 result: PerJob = await propose(self._services, command)
-                tell(result.codes)
+                report_count(result.codes)
                 changed += result.codes.count(0)
                 for job_id, code in zip(command.job_ids, result.codes, strict=True):
                     if not code:
@@ -258,12 +258,14 @@ class Migration:
         return converter
 
     def _is_ours(self, spec: JobSpec) -> bool:
-        """Whether the job is of the same tenant as the template. Operators see the jobs of all
-        tenants, and a tenant may have a template of the same name or use this one itself."""
+        """Returns whether the job is of the same tenant as the template. Operators see the jobs of
+        all tenants, and a tenant may have a template of the same name or use this one itself."""
         if WHO.get().tenant:
             return True
-        said = getattr(self._content, kind_of(self._content)).get("queue") or "default"
-        return not isinstance(said, str) or tenant_of(spec.queue) == tenant_of(said)
+        template_queue = getattr(self._content, kind_of(self._content)).get("queue") or "default"
+        return not isinstance(template_queue, str) or tenant_of(spec.queue) == tenant_of(
+            template_queue
+        )
 
     # -- schedules -------------------------------------------------------------------------------
 
@@ -280,8 +282,8 @@ class Migration:
 
     async def _schedule(self, view: ScheduleView) -> None:
         try:
-            said = decode_value(encode_json(definition_of(opened(self._services, view))))
-            request = self._remaking(view.spec).schedule(said, self._services.settings)
+            definition = decode_value(encode_json(definition_of(opened(self._services, view))))
+            request = self._remaking(view.spec).schedule(definition, self._services.settings)
             names = changed_options(view, request) | {*(self._content.schedule or ())}
             wanted = partly(self._services, view, request, names)
             await update(self._services, view.id, lambda _: wanted, Condition(view.version, True))

@@ -29,7 +29,7 @@ def owner_of(services: Services, row: Template) -> str:
 
 
 def _is_shared(row: Template) -> bool:
-    """Whether the template has an active version and is shared with the caller's tenant."""
+    """Returns whether the template has an active version and is shared with the caller's tenant."""
     return bool(row.active) and not {WHO.get().tenant, ALL}.isdisjoint(row.shared)
 
 

@@ -162,7 +162,8 @@ async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHist
 
 
 def _is_stored(row: Template, digest: str, wanted: wire.TemplateRequest) -> bool:
-    """Whether storing would change nothing. Applications send their templates at every start."""
+    """Returns whether storing would change nothing. Applications send their templates at every
+    start."""
     number = next((each.number for each in row.versions if each.digest == digest), 0)
     if wanted.source is not None:
         return number != 0 and row.tags.get(wanted.source) == number

@@ -60,8 +60,8 @@ async def off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
 
 
 def tag_of(name: str, number: int) -> str:
-    """The tag of the jobs that a version of a template makes. A name that is too long for a tag is
-    cut, and a digest keeps it distinct from other names with the same beginning."""
+    """Returns the tag of the jobs that a version of a template makes. A name that is too long for a
+    tag is cut, and a digest keeps it distinct from other names with the same beginning."""
     tag = f"template:{name}@{number}"
     if len(tag) <= LABEL_CHARACTERS_MAX:
         return tag
@@ -105,7 +105,8 @@ class _ValueProblem(ProblemError):
 
 
 def _request_bytes_max(settings: Settings) -> int:
-    """A template cannot make a larger request than a client could send directly."""
+    """Returns the size limit of a filled-in template. A template cannot make a larger request than
+    a client could send directly."""
     return min(settings.request_max_bytes, BODY_BYTES_MAX + settings.payload_max_bytes)
 
 
@@ -177,7 +178,7 @@ def decoded(kind: str, made: Any) -> Any:
 
 
 async def read_request(services: Services, kind: str, made: Any) -> Any:
-    """Like `decoded`, with the precautions that the node takes for a large request body."""
+    """Decodes like `decoded`, with the precautions that the node takes for a large request body."""
     return await _DECODERS[kind].read(encode_json(made), None, services.clock)
 
 
@@ -206,7 +207,8 @@ async def check(services: Services, content: TemplateContent) -> None:
 
 
 def _require_short_samples(content: TemplateContent, settings: Settings) -> None:
-    """The sample of a text parameter is as long as its `min_length`. Raises ProblemError."""
+    """Refuses a template whose sample values would exceed the request size limit. The sample of a
+    text parameter is as long as its `min_length`. Raises ProblemError."""
     least = sum(each.min_length or 0 for each in content.parameters.values())
     if least > (most := _request_bytes_max(settings)):
         raise ProblemError(

@@ -55,7 +55,7 @@ NOT_OPENED = Opened(0)
 
 
 def is_own(entry: UndoEntry) -> bool:
-    """Whether the caller may see this undo record. A tenant sees only its own records. A
+    """Returns whether the caller may see this undo record. A tenant sees only its own records. A
     queue-scoped key sees only the records that it created, because others may concern other
     queues."""
     who = WHO.get()

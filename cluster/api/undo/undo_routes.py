@@ -113,7 +113,7 @@ async def list_undo(call: Call[None, ReadQuery]) -> Items[UndoableView]:
     "Undo a bulk operation",
     need=SUBMIT_QUEUE,
     problems=("unknown_undo",),
-    patience_s=BULK_TIMEOUT_S,
+    forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
     """Restores everything that has not changed since the operation. Follow-up jobs that the
@@ -123,13 +123,13 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
     pages = log.open_pages(entry.id)
     if call.body.dry_run:
         return await _dry_run(services, entry, pages)
-    with one_entry(entry.jobs, services.raft.feature_level) as tell:
+    with one_entry(entry.jobs, services.raft.feature_level) as report_count:
         for some in _together(pages):
             began_ms = services.clock.monotonic_ms()
-            turns_s = await asyncio.gather(*(_take_back(call, page) for page in some))
-            tell((0,))
+            durations_s = await asyncio.gather(*(_take_back(call, page) for page in some))
+            report_count((0,))
             if entry.jobs > PART_JOBS:
-                await throttle_bulk(services, sum(turns_s), began_ms)
+                await throttle_bulk(services, sum(durations_s), began_ms)
     undone = log.entries[entry.id].undone if entry.id in log.entries else 0
     pages = log.open_pages(entry.id)
     # Some jobs depend on jobs that were just restored.
@@ -142,13 +142,13 @@ async def _dry_run(services: Services, entry: UndoEntry, pages: list[UndoPage]) 
     """Predicts the result for a dry run. Checking a job costs half as much as undoing it, so only
     the first FORESEEN_MAX jobs are checked."""
     count, named = sum(page.jobs for page in pages if page.kind != "followed"), dict[int, int]()
-    looked_at = 0
+    scanned = 0
     for page in pages if can_foresee(pages) else ():
-        looked_at += page.jobs
-        if looked_at > FORESEEN_MAX:
+        scanned += page.jobs
+        if scanned > FORESEEN_MAX:
             break
         await asyncio.sleep(0)
-        await services.raft.whole()
+        await services.raft.between_entries()
         if _is_there(services, page):
             codes = foreseen(services.raft.state, page)
             count -= len(codes) if page.kind != "followed" else 0
@@ -157,7 +157,8 @@ async def _dry_run(services: Services, entry: UndoEntry, pages: list[UndoPage]) 
 
 
 def _is_there(services: Services, page: UndoPage) -> bool:
-    """Whether the page is still in the undo log. A concurrent request may have undone it."""
+    """Returns whether the page is still in the undo log. A concurrent request may have undone
+    it."""
     return _log(services).pages.get(page.undo_id, {}).get(page.number) is page
 
 
@@ -187,7 +188,7 @@ def _answer(
     count, named = sum(page.jobs for page in (*over, *waiting)), dict[int, int]()
     for page in waiting:
         if len(named) < NAMED_MAX and page.kind == "cancelled":
-            for job_id in page.former().letters.jobs.ids:
+            for job_id in page.before_image().letters.jobs.ids:
                 is_stopping = job_id in stopping
                 named[job_id] = Rejected.IN_USE if is_stopping else Rejected.JOB_OVER
         elif len(named) < NAMED_MAX and page.kind == "replayed":
@@ -211,11 +212,11 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
     services, is_cancelled = call.services, page.kind == "cancelled"
     if not _is_there(services, page):
         return 0.0
-    former = page.former() if is_cancelled else None
-    completed = await _completed(call, former) if former else []
+    before_image = page.before_image() if is_cancelled else None
+    completed = await _completed(call, before_image) if before_image else []
     turn_s = page.jobs / ROWS_PER_S
-    if former and bulk_fast_paths.can_restore(services.raft.state, former):
-        turn_s = (page.jobs + len(former.needs)) / IN_BULK_PER_S
+    if before_image and bulk_fast_paths.can_restore(services.raft.state, before_image):
+        turn_s = (page.jobs + len(before_image.needs)) / IN_BULK_PER_S
     async with room_for_jobs(services, page.jobs if is_cancelled else 0):
         try:
             await propose(services, Undo(page.undo_id, page.number, completed))
@@ -225,12 +226,12 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
     return turn_s
 
 
-async def _completed(call: Call[TakeBackRequest, Query], former: BeforeImage) -> list[int]:
+async def _completed(call: Call[TakeBackRequest, Query], before_image: BeforeImage) -> list[int]:
     """Returns the dependencies of these jobs that have completed since. Only the history has them,
     and a node that joined recently must ask its peers."""
     services = call.services
     live, completed, missing = services.raft.state.tables.jobs, list[int](), list[str]()
-    for job_id in sorted({i for row in former.waits for i in row.open if i not in live}):
+    for job_id in sorted({i for row in before_image.waits for i in row.open if i not in live}):
         try:
             view = await find_job(services, job_id)
         except NotInLocalHistoryError:

@@ -84,11 +84,11 @@ def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[in
     these are its last records."""
     numbers, last = [0] * len(moves), dict[int, int]()
     room, rows = services.step_room, services.raft.state.tables.functions.by_job
-    is_ample = room.is_ample
+    is_below_watermarks = room.is_below_watermarks
     for place in range(len(moves) - 1, -1, -1):
         job_id = moves[place].job_id
         # A frame cannot tell a function to wait for room. The answer to a request does.
-        if codes[place] or (not is_ample and room.pause_seconds(job_id)):
+        if codes[place] or (not is_below_watermarks and room.pause_seconds(job_id)):
             continue
         records = rows[job_id].records if job_id in rows else ()
         if job_id not in last and records and records[-1].kind == COMPLETED:  # the usual case

@@ -47,20 +47,20 @@ def joined(parts: list[Completed]) -> Completed:
     """Merges several `Completed` frames into one."""
     if len(parts) == 1:
         return parts[0]
-    whole = Completed(parts[0].seq, [], [])
+    combined = Completed(parts[0].seq, [], [])
     if any(part.outputs for part in parts):
-        whole.outputs = []
+        combined.outputs = []
     if any(part.logs for part in parts):
-        whole.logs = []
+        combined.logs = []
     for part in parts:
-        whole.job_ids += part.job_ids
-        whole.attempts += part.attempts
+        combined.job_ids += part.job_ids
+        combined.attempts += part.attempts
         nothing = [None] * len(part.job_ids)
-        if whole.outputs is not None:
-            whole.outputs += part.outputs or nothing
-        if whole.logs is not None:
-            whole.logs += part.logs or nothing
-    return whole
+        if combined.outputs is not None:
+            combined.outputs += part.outputs or nothing
+        if combined.logs is not None:
+            combined.logs += part.logs or nothing
+    return combined
 
 
 PART = 1 << 64  # the `seq` of every part of a split frame but the last; no worker can send it

@@ -17,7 +17,7 @@ from cluster.api.workers import frame_codec
 FRAMES_MAX = 10_000
 BYTES_MAX = 64 << 20
 AT_ONCE_BYTES = 16 << 10  # An idle socket accepts this much without blocking.
-PULSE_MOMENTS = 16  # timer slots per third of the TTL; connections in one slot wake together
+PULSE_SLOTS = 16  # timer slots per third of the TTL; connections in one slot wake together
 CLOSE_SECONDS = 1.0  # for the peer to answer the close
 
 
@@ -36,7 +36,7 @@ class FrameQueue:
         self._bytes = 0
         self._wake = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._heard_s = self._loop.time()
+        self._last_frame_s = self._loop.time()
         self._sending_s = 0.0  # when the current send started, or 0
         self._is_idle = False  # the task waits for something to send
         self._is_quiet = True  # nothing was put since the last pulse
@@ -92,9 +92,9 @@ class FrameQueue:
             self._bytes += len(frame)
             self._wake.set()
 
-    def heard(self) -> None:
+    def note_activity(self) -> None:
         """Records that a frame arrived from the worker."""
-        self._heard_s = self._loop.time()
+        self._last_frame_s = self._loop.time()
 
     def close(self, last: bytes | None) -> None:
         """Send what is queued and `last`, then close the socket. Later calls do nothing."""
@@ -138,7 +138,7 @@ class FrameQueue:
         if self._sending_s and now_s - self._sending_s > self._ttl_s:
             self._cut_off()
             self._abort()  # unblocks the pending send
-        elif self._is_quiet and now_s - self._heard_s > self._ttl_s:
+        elif self._is_quiet and now_s - self._last_frame_s > self._ttl_s:
             self.close(None)
         elif not self.closing:
             if self._is_quiet:
@@ -150,7 +150,7 @@ class FrameQueue:
         """Returns the time of the next pulse: a third of the TTL ahead, rounded down to a shared
         slot so that a thousand workers do not wake the node a thousand times."""
         third_s = self._ttl_s / 3
-        slot_s = third_s / PULSE_MOMENTS
+        slot_s = third_s / PULSE_SLOTS
         return (self._loop.time() + third_s) // slot_s * slot_s
 
     async def _send(self) -> None:

@@ -137,7 +137,7 @@ def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
     "/v1/workers/{worker_id}/poll",
     "Poll for jobs, and wait if none is ready",
     need=WORK,
-    patience_s=90.0,
+    forward_timeout_s=90.0,
     for_client=True,
 )
 async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
@@ -180,7 +180,7 @@ async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
         await attempt_answers(call.services, beat.gone),
         await attempt_answers(call.services, beat.stopping),
         beat.drains,
-        beat.tells_again,
+        beat.must_resend,
         await attempt_answers(call.services, beat.woken),
         await attempt_answers(call.services, calls),
     )
@@ -218,8 +218,8 @@ def _own_attempt(services: Services, job_id: int, attempt: int | None, worker_id
     view = views.job(services.raft.state, job_id)
     if view is None or view.state != lifecycle.RUNNING:
         return NO_ATTEMPT
-    told = [earlier for earlier in view.attempts or () if earlier.outcome in REPORTED]
-    if worker_id == view.worker_id or (not worker_id and len(told) == view.attempt - 1):
+    reported = [earlier for earlier in view.attempts or () if earlier.outcome in REPORTED]
+    if worker_id == view.worker_id or (not worker_id and len(reported) == view.attempt - 1):
         return view.attempt
     if worker_id:
         return NO_ATTEMPT
@@ -315,8 +315,8 @@ async def progress(call: Call[ProgressRequest, Query]) -> None:
 async def checkpoint(call: Call[CheckpointRequest, Query]) -> None:
     state = bytes(call.body.checkpoint)
     if len(state) > CHECKPOINT_BYTES_MAX:
-        told = f"the checkpoint has {len(state)} bytes; {CHECKPOINT_BYTES_MAX} are allowed"
-        raise ProblemError("payload_too_large", told, pointer="/checkpoint")
+        detail = f"the checkpoint has {len(state)} bytes; {CHECKPOINT_BYTES_MAX} are allowed"
+        raise ProblemError("payload_too_large", detail, pointer="/checkpoint")
     worker_id, job_id, attempt = report_of(call)
     item = (job_id, attempt, b"" if state == NULL_TEXT else state)
     refused = await call.services.registry.checkpoint(worker_id, [item])
@@ -346,7 +346,7 @@ async def add_log(call: Call[LogRequest, Query]) -> None:
 )
 async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
     services, request_body = call.services, call.body
-    board = services.live.pieces
+    board = services.live.streams
     worker_id, job_id, attempt = report_of(call)
     if not services.registry.runs(worker_id, job_id, attempt):
         if request_body.is_last:  # Readers who have all pieces of the ended attempt get no gap.
@@ -360,8 +360,8 @@ async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
         return PiecesAnswer(lacking)
     step = b"" if request_body.step is UNSET else json.format(request_body.step, indent=-1)
     if len(step) > STEP_BYTES_MAX:
-        told = f"the name of a step may have {STEP_BYTES_MAX} bytes at most"
-        raise ProblemError("validation", told, pointer="/step")
+        detail = f"the name of a step may have {STEP_BYTES_MAX} bytes at most"
+        raise ProblemError("validation", detail, pointer="/step")
     texts = [json.format(chunk, indent=-1) for chunk in request_body.pieces]
     item = PiecesItem(
         job_id,

@@ -41,7 +41,8 @@ class ReportIntake:
         put: Callable[[bytes], None],
         ended: Callable[[Exception], None],
     ) -> None:
-        """`put` sends a frame to the worker. `ended` is called once if a commit fails."""
+        """Sets up the commits for one connection. `put` sends a frame to the worker. `ended` is
+        called once if a commit fails."""
         self.items = 0
         self.has_ended = False
         self.measures: StreamMeasures | None = None  # set once the worker sends measurements
@@ -238,8 +239,8 @@ class ReportIntake:
 def _joined(taken: Sequence[Results]) -> Completed | None:
     """Merges the `Completed` frames into one. Returns None if there are no successes."""
     done = [frame for frame in taken if isinstance(frame, Completed)]
-    whole = frame_codec.joined(done) if done else None
-    return whole if whole is not None and whole.job_ids else None
+    combined = frame_codec.joined(done) if done else None
+    return combined if combined is not None and combined.job_ids else None
 
 
 def _errors(done: Completed, faults: dict[int, Fault]) -> list[AttemptError]:

@@ -45,7 +45,7 @@ async def pools_of(
     """Returns the needs of the pools whose queues the caller may all see, by pool name."""
     who, slices = WHO.get(), Slices(scaling.clock)
     seen: dict[PoolKey, SlotDemand] = {}
-    found = await scaling.look(target_s, misses_one=misses_one)
+    found = await scaling.recommend(target_s, misses_one=misses_one)
     for (label, queues, tasks), need in found.items():
         await slices.step()
         if all(map(who.sees, queues)):

@@ -194,8 +194,8 @@ class Connection:
         why = f"{self._why_leaving}: {advice}" if self._why_leaving else ""
         self._outbox.put(frame_codec.encode_brief(from_node.Drain(why)))
 
-    def heard(self) -> None:
-        self._outbox.heard()
+    def note_activity(self) -> None:
+        self._outbox.note_activity()
 
     def close_moved(self, leader_http: str | None) -> None:
         self._outbox.close(encode(from_node.Moved(leader_http)))
@@ -341,7 +341,7 @@ class Connection:
             if not self.is_welcome():
                 return
             await self._finish_with_key()
-            self._outbox.heard()
+            self._outbox.note_activity()
             registry.seen(worker_id)
             frame = frame_codec.decode(message.data)
             if len(message.data) > frame_codec.LARGE_BYTES:
@@ -420,7 +420,7 @@ class Connection:
         if session is None or session.sink is not self:
             return
         try:
-            self.services.live.pieces.take(self.worker_id, frame.items, self.services.data_keys)
+            self.services.live.streams.take(self.worker_id, frame.items, self.services.data_keys)
         except ValueError as error:
             raise BadFrame(str(error)) from None
         self._outbox.put(encode(from_node.Ack(frame.seq)))

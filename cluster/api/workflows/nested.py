@@ -39,15 +39,15 @@ class FlattenedStep(NamedTuple):
 def lay_out(request: WorkflowRequest, fill: Substitute | None = None) -> Steps[list[FlattenedStep]]:
     """Returns all steps flattened, with their inherited options. This generator yields wherever
     other work may run, because hundreds of nested workflows take a second. Raises ProblemError."""
-    laid: list[FlattenedStep] = []
+    flattened: list[FlattenedStep] = []
     for each in _steps(request.steps, "/steps", "", {}, request, fill):
-        laid.append(each)
-        if len(laid) > STEPS_MAX:
+        flattened.append(each)
+        if len(flattened) > STEPS_MAX:
             raise refuse(
                 "/steps", f"the workflow has over {STEPS_MAX} steps, including nested workflows"
             )
         yield
-    return laid
+    return flattened
 
 
 def _steps(
@@ -98,19 +98,23 @@ def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Substi
 
 
 def _inside(
-    whole: StepRequest, own_id: str, pointer: str, known: Mapping[str, str], fill: Substitute | None
+    sub_workflow: StepRequest,
+    own_id: str,
+    pointer: str,
+    known: Mapping[str, str],
+    fill: Substitute | None,
 ) -> Iterator[FlattenedStep]:
-    assert whole.workflow is not None
-    inner, prefix = whole.workflow, f"{whole.id}."
-    for each in _steps(inner, f"{pointer}/workflow", prefix, known, whole, fill):
+    assert sub_workflow.workflow is not None
+    inner, prefix = sub_workflow.workflow, f"{sub_workflow.id}."
+    for each in _steps(inner, f"{pointer}/workflow", prefix, known, sub_workflow, fill):
         step = each.step
         if step.after or _source(step):
             yield each
             continue
         runs_plainly = step.each is UNSET and step.command is None and step.wait_for is None
         if step.payload is UNSET and runs_plainly:
-            step = replace(step, payload=whole.payload)
-        yield each._replace(step=replace(step, after=whole.after, join=whole.join))
+            step = replace(step, payload=sub_workflow.payload)
+        yield each._replace(step=replace(step, after=sub_workflow.after, join=sub_workflow.join))
     ids = [step.id for step in inner]
     followed = {edge if isinstance(edge, str) else edge.step for s in inner for edge in s.after}
     followed |= {_source(step) for step in inner}
@@ -120,10 +124,10 @@ def _inside(
         b'"%b":%b' % (end.encode(), text) for end, text in zip(ends, references, strict=True)
     )  # fmt: skip
     step = StepRequest(
-        id=whole.id,
+        id=sub_workflow.id,
         name="workflow",
-        priority=whole.priority,
-        queue=whole.workflow[0].queue,
+        priority=sub_workflow.priority,
+        queue=sub_workflow.workflow[0].queue,
         after=tuple(AfterRequest(prefix + step_id, "ended") for step_id in ids),
         payload=Raw(payload),
     )

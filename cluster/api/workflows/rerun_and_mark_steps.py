@@ -320,7 +320,7 @@ async def _lost_results(services: Services, flow: Workflow, cleared: set[int]) -
         if not step.completed:
             continue
         is_expired = 0 < retention_ms < services.raft.state.now_ms - step.started_ms
-        await services.raft.whole()
+        await services.raft.between_entries()
         tag = results_tag(flow, plan)
         if is_expired or not await services.history.list("completed", tag=tag, limit=1):
             return (

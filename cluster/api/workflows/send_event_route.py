@@ -106,7 +106,7 @@ def _key(call: Call[wire.EventRequest, Query]) -> RequestKey:
 
 
 def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
-    """The request and the payloads of the jobs that it starts count as one submission."""
+    """Counts the request and the payloads of the jobs that it starts as one submission."""
     submissions, who = call.request.app[SUBMISSIONS], WHO.get()
     own_bytes = call.request.content_length or len(call.raw)
     submissions.take_back(who, own_bytes)

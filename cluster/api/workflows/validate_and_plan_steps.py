@@ -57,17 +57,19 @@ def plans_of(
     """Returns the step plans in dependency order. `fill` adds the options that tasks declare. This
     generator yields wherever other work may run. Raises ProblemError."""
     check_label(request.name, "/name")
-    laid = yield from lay_out(request, fill)
+    flattened = yield from lay_out(request, fill)
     try:
-        plans = yield from _plans(laid, settings)
+        plans = yield from _plans(flattened, settings)
     except ProblemError as problem:
         found = _PLACE.match(problem.pointer or "")
         if found is None:
             raise
-        problem.pointer = laid[int(found[1])].pointer + found[2]
+        problem.pointer = flattened[int(found[1])].pointer + found[2]
         raise
-    wholes = {each.step.id for each in laid if each.is_whole}
-    plans = tuple(replace(plan, is_whole=True) if plan.id in wholes else plan for plan in plans)
+    sub_workflows = {each.step.id for each in flattened if each.is_whole}
+    plans = tuple(
+        replace(plan, is_whole=True) if plan.id in sub_workflows else plan for plan in plans
+    )
     traceparent = request.traceparent
     return plans if traceparent is None else tuple(_traced(plan, traceparent) for plan in plans)
 
@@ -80,8 +82,11 @@ def _traced(plan: StepPlan, traceparent: str) -> StepPlan:
     return replace(plan, texts=(*plan.texts[:-1], with_origin(plan.texts[-1], traceparent)))
 
 
-def _plans(laid: Sequence[FlattenedStep], settings: Settings) -> Steps[tuple[StepPlan, ...]]:
-    requests, names = [each.step for each in laid], {each.step.id: each.id for each in laid}
+def _plans(flattened: Sequence[FlattenedStep], settings: Settings) -> Steps[tuple[StepPlan, ...]]:
+    requests, names = (
+        [each.step for each in flattened],
+        {each.step.id: each.id for each in flattened},
+    )
     if sum(len(request.after) for request in requests) > EDGES_MAX:
         raise refuse(
             "/steps",
@@ -280,15 +285,15 @@ def _default_payload(after: list[AfterRequest], has_item: bool, names: Mapping[s
     or outcome of its predecessor. Several predecessors give an object keyed by step id."""
     if has_item:
         return b'{"$item":true}'
-    told = [
+    references = [
         b'{"$%b":"%b"}' % (b"output" if edge.on == "success" else b"outcome", edge.step.encode())
         for edge in after
     ]
-    if not told:
+    if not references:
         return ABSENT
-    if len(told) == 1:
-        return told[0] if after[0].on == "success" else b'{"job":%b}' % told[0]
-    named = zip(after, told, strict=True)
+    if len(references) == 1:
+        return references[0] if after[0].on == "success" else b'{"job":%b}' % references[0]
+    named = zip(after, references, strict=True)
     return b"{%b}" % b",".join(
         b'"%b":%b' % (names[edge.step].encode(), text) for edge, text in named
     )
@@ -335,12 +340,12 @@ def _split_payload(
 
 def _with_thresholds(plans: list[StepPlan]) -> list[StepPlan]:
     """Records in each step the `at_least` counts of completed items that other steps wait for."""
-    told: dict[int, set[int]] = {}
+    thresholds: dict[int, set[int]] = {}
     for plan in plans:
         for edge in plan.after:
             if edge.at_least:
-                told.setdefault(edge.step, set()).add(edge.at_least)
+                thresholds.setdefault(edge.step, set()).add(edge.at_least)
     return [
-        replace(plan, told_at=tuple(sorted(told[n]))) if n in told else plan
+        replace(plan, told_at=tuple(sorted(thresholds[n]))) if n in thresholds else plan
         for n, plan in enumerate(plans)
     ]

@@ -245,7 +245,7 @@ def _start_payload(services: Services, workflow_id: int) -> bytes:
     "/v1/workflows/{workflow_id}",
     "Show a workflow; with `wait`, long-poll until it has finished",
     need=READ_QUEUE,
-    patience_s=330.0,
+    forward_timeout_s=330.0,
 )
 async def get_workflow(call: Call[None, WaitQuery]) -> wire.WorkflowView:
     services, text = call.services, call.path("workflow_id")
@@ -353,7 +353,7 @@ def _seen(view: WorkflowView | None, text: str) -> WorkflowView:
 
 
 def _is_seen(view: WorkflowView) -> bool:
-    """Whether the caller may use the queues of all the workflow's steps."""
+    """Returns whether the caller may use the queues of all the workflow's steps."""
     who = WHO.get()
     return not who.queues or all(who.sees(step.queue) for step in view.steps)
 

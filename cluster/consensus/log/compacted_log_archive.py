@@ -49,8 +49,8 @@ class ArchiveContents(NamedTuple):
     def starts(self) -> list[SnapshotFile]:
         """The snapshots from which a replay can start, including the empty state if the log is
         complete."""
-        is_whole = bool(self.segments) and self.segments[0].base_index == FIRST_INDEX
-        first = [SnapshotFile(Path(), FIRST_INDEX, 0)] if is_whole else []
+        is_complete = bool(self.segments) and self.segments[0].base_index == FIRST_INDEX
+        first = [SnapshotFile(Path(), FIRST_INDEX, 0)] if is_complete else []
         return [*first, *self.snapshots]
 
 
@@ -66,15 +66,15 @@ def kept_in(folder: Path) -> ArchiveContents:
         if segments[place].sequence != segments[place - 1].sequence + 1:
             del segments[:place]
             break
-    whole_from = max(
+    complete_from = max(
         (int(match[1]) for path in paths if (match := BROKEN.fullmatch(path.name))), default=0
     )
     if segments:
-        whole_from = max(whole_from, segments[0].base_index)
+        complete_from = max(complete_from, segments[0].base_index)
     snapshots = [
         SnapshotFile(path, int(match[1]), int(match[2]))
         for path in paths
-        if (match := SNAPSHOT.fullmatch(path.name)) and int(match[1]) >= whole_from
+        if (match := SNAPSHOT.fullmatch(path.name)) and int(match[1]) >= complete_from
     ]
     return ArchiveContents(segments, snapshots)
 
@@ -87,7 +87,7 @@ class LogArchive:
         self._bytes_max = bytes_max
         self._age_max_s = age_max_s
         self._lock = threading.Lock()
-        self._looked_at = time.monotonic()
+        self._checked_at = time.monotonic()
 
     def keep_segment(self, path: Path, base_index: int) -> None:
         self._keep(path, f"{path.stem}-{base_index:020d}{path.suffix}")
@@ -128,15 +128,15 @@ class LogArchive:
                     is_freed = True
         return is_freed
 
-    def look(self) -> None:
+    def tidy_if_due(self) -> None:
         """Call `tidy` at most every CHECK_INTERVAL_S, because other programs can fill the disk
         too."""
-        if time.monotonic() - self._looked_at > CHECK_INTERVAL_S:
+        if time.monotonic() - self._checked_at > CHECK_INTERVAL_S:
             self.tidy()
 
     def tidy(self) -> None:
         """Remove files that exceed the size limit, the age limit or half of the available space."""
-        self._looked_at = time.monotonic()
+        self._checked_at = time.monotonic()
         with self._lock, contextlib.suppress(OSError):
             if self._folder.is_dir():
                 self._tidy()

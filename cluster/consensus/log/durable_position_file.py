@@ -67,7 +67,7 @@ def _packed(magic: bytes, number: int) -> bytes:
 
 
 def read_mark(storage: Storage, folder: Path, kind: bytes = MAGIC) -> int:
-    """The highest number of this kind noted in an intact slot; 0 if there is none."""
+    """Return the highest number of this kind noted in an intact slot, or 0 if there is none."""
     path = folder / FILE
     data = storage.read(path) if storage.exists(path) else b""
     found = 0

@@ -36,7 +36,7 @@ class Space(RaftComponent):
         self._gave_way_at = -GIVE_WAY_AGAIN_S
         self.acked: Callable[[str], int] = lambda peer: 0  # Returns a follower's match index.
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Update `is_out` from the disk's state. Called once per run."""
         out = self._journal.disk_is_full or self.log_is_stuck
         is_full = out and self._is_enabled
@@ -58,7 +58,7 @@ class Space(RaftComponent):
         reported_at = self._reported_full_at.get(peer)
         return reported_at is not None and now() - reported_at < REPORT_VALID_S
 
-    def tell(self, peer: str) -> None:
+    def report_full(self, peer: str) -> None:
         """Tell the leader that this node cannot store what it sent."""
         self._send_queue.send(peer, NoSpace(self._engine.term))
 
@@ -96,7 +96,7 @@ class Space(RaftComponent):
             for peer in self._roster.voters
             if self._network.epoch(peer)
             and not self.is_out_at(peer)
-            and self._engine.heard_from(peer) > lately
+            and self._engine.last_response_at(peer) > lately
         ]
         if not candidates:
             return None

@@ -22,7 +22,7 @@ class DiskWatch(RaftComponent):
     def silent_s(self) -> float:
         return 0.0 if self._journal.is_durable else max(now() - self.moved_at, 0.0)
 
-    def look(self, at: float) -> None:
+    def check(self, at: float) -> None:
         """Step down if this leader's disk hangs while a majority of the others make progress."""
         engine = self._engine
         if self._journal.is_durable:

@@ -243,7 +243,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return entry if type(entry[0]) is bytes else self._read(entry)
 
     def entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
-        """Entries from `first` on: at least one, then as many as fit both bounds."""
+        """Return the entries from `first` on: at least one, then as many as fit both bounds."""
         held = self.held_entries(first, bytes_max, count_max)
         for place, entry in enumerate(held):
             if type(entry[0]) is not bytes:
@@ -264,7 +264,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return self._log[position : position + count_max]
 
     def trailing_index(self, applied: int, entries_max: int, bytes_max: int) -> int:
-        """The lowest index worth keeping in memory for followers that lag."""
+        """Return the lowest index worth keeping in memory for followers that lag."""
         index, size = applied, 0
         floor = max(self.first_index, applied - entries_max)
         while index > floor and size < bytes_max:
@@ -291,7 +291,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return found or bytes(command), index, term
 
     def old_entries(self, resident_bytes: int) -> list[Entry]:
-        """The entries that can leave memory, if the newest `resident_bytes` of the log stay."""
+        """Return the entries that can leave memory, if the newest `resident_bytes` of the log
+        stay."""
         found, size = list[Entry](), 0
         for entry in reversed(self._log):
             if entry[1] <= self._spilled_index:

@@ -27,7 +27,7 @@ CUT_MAX = 25_000  # A leader has no more uncommitted entries than this, so no mo
 
 
 class FolderLog(NamedTuple):
-    """The log and snapshots (oldest first) found in a data folder. `is_whole` is true if the log
+    """The log and snapshots (oldest first) found in a data folder. `is_complete` is true if the log
     starts at the first entry, so that it can be replayed from the empty state."""
 
     cluster: bytes
@@ -35,7 +35,7 @@ class FolderLog(NamedTuple):
     past: list[ArchivedSegment]
     journal: Recovered
     snapshots: list[SnapshotFile]
-    is_whole: bool
+    is_complete: bool
 
     def entries(self, after: int) -> Iterator[tuple[int, bytes]]:
         """Yield (index, command) for each state machine entry after the index `after`. Raises
@@ -114,11 +114,11 @@ def _read_copy(journal: Path, cluster: bytes) -> Recovered:
         for name in names[:-1]:
             (copy / name).symlink_to((journal / name).resolve())
         for name in names[-1:]:
-            (copy / name).write_bytes(_whole_batches((journal / name).read_bytes()))
+            (copy / name).write_bytes(_complete_batches((journal / name).read_bytes()))
         return read_journal(FILES, copy, cluster)
 
 
-def _whole_batches(data: bytes) -> bytes:
+def _complete_batches(data: bytes) -> bytes:
     header = records.SegmentHeader.decode(data)
     if header is None:
         return data  # `read_journal` reports the damage.

@@ -77,7 +77,7 @@ def frame_batch(nonce: bytes, sequence: int, parts: list[bytes]) -> list[bytes]:
 def batch_at(
     data: memoryview, offset: int, nonce: bytes, *, checked: bool = True
 ) -> tuple[int, memoryview] | None:
-    """(sequence, body) of the intact batch that starts at `offset`, else None."""
+    """Return (sequence, body) of the intact batch that starts at `offset`, or None."""
     if offset + BATCH_HEADER.size > len(data):
         return None
     found, size, sequence, crc = BATCH_HEADER.unpack_from(data, offset)
@@ -103,7 +103,8 @@ def any_batch_after(data: bytes, offset: int, nonce: bytes) -> int | None:
 
 
 def records_in(body: memoryview) -> Iterator[tuple[int, int, int, bytes]]:
-    """(kind, a, b, payload) of each record; ValueError if they do not fill the body exactly."""
+    """Yield (kind, a, b, payload) for each record. Raises ValueError if the records do not fill the
+    body exactly."""
     offset = 0
     while offset < len(body):
         if offset + RECORD.size > len(body):

@@ -124,7 +124,7 @@ class SegmentFiles:
         if self._is_synced and self._fsync:
             self._mark.note(self._next_batch - 1, self.committed())
         if self.past is not None:
-            self.past.look()
+            self.past.tidy_if_due()
 
     @property
     def has_spare(self) -> bool:

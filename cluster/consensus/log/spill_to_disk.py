@@ -35,7 +35,8 @@ Offload = Callable[[Callable[[], list[Spilled]]], Awaitable[list[Spilled]]]
 
 
 def is_worth_spilling(command: bytes | Spilled) -> bool:
-    """Invariant: a spilled entry is a command for the machine, whose first byte is zero."""
+    """Returns whether this command is large enough to be moved to disk. Invariant: a spilled entry
+    is a command for the machine, whose first byte is zero."""
     return isinstance(command, bytes) and len(command) >= ENTRY_BYTES_MIN and not command[0]
 
 
@@ -49,7 +50,8 @@ class ReadAhead:
         self._asked: set[int] = set()
 
     def find(self, index: int, handle: object) -> bytes | None:
-        """The command of this entry, if it was read back and the entry is still the same."""
+        """Returns the command of this entry, if it was read back and the entry is still the
+        same."""
         for read in self._reads:
             if index in read and read[index][0] is handle:
                 return read[index][1]

@@ -37,7 +37,7 @@ from .member_list import (
 logger = logging.getLogger("quorate.consensus.membership")
 
 CAUGHT_UP_ENTRIES = 256  # a member that is so close to the end of the log will not delay a commit
-HEARD_WITHIN_S = 1.0
+RECENT_CONTACT_S = 1.0
 CAUGHT_UP_S = 1.0  # A distant member is always a round trip behind, which may be many entries.
 
 
@@ -156,7 +156,11 @@ class Membership(RaftComponent):
             return "is not connected"
         if self._replicator.lacks_space(peer):
             return "has a full disk"
-        return "does not answer" if now() - self._engine.heard_from(peer) > HEARD_WITHIN_S else ""
+        return (
+            "does not answer"
+            if now() - self._engine.last_response_at(peer) > RECENT_CONTACT_S
+            else ""
+        )
 
     # Steps ---------------------------------------------------------------------------------
 

@@ -55,7 +55,7 @@ class Roster:
         return len(peers & set(self.current.voters)) >= self.quorum
 
     def at(self, index: int) -> MemberList:
-        """The configuration as of an applied entry."""
+        """Return the configuration as of an applied entry."""
         return next(members for at, members in reversed(self._log) if at <= index)
 
     @property

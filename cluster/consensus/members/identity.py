@@ -56,7 +56,7 @@ def cluster_key(secret: str | None) -> bytes:
 
 
 def cluster_id_of(key: bytes, members: tuple[str, ...]) -> bytes:
-    """16 bytes that name the cluster without revealing its key."""
+    """Return 16 bytes that identify the cluster without revealing its key."""
     names = "\n".join(sorted(members)).encode()
     return hashlib.sha256(b"quorate cluster id\n" + key + names).digest()[:16]
 

@@ -103,7 +103,7 @@ _decoder = msgspec.msgpack.Decoder(MemberList)
 
 
 def first_members(ids: Iterable[str]) -> MemberList:
-    """The configuration that all nodes of a new cluster are started with."""
+    """Return the configuration that all nodes of a new cluster are started with."""
     chosen = tuple(sorted(set(ids)))
     if len(chosen) > MEMBERS_MAX:
         raise ConsensusStartError(
@@ -141,7 +141,8 @@ def config_entry(members: MemberList) -> bytes:
 
 
 def config_of(command: bytes) -> MemberList | None:
-    """The configuration in a log entry, None in any other entry; ValueError if it is unsound."""
+    """Return the configuration in a log entry, or None if the entry has none. Raises ValueError if
+    the configuration is invalid."""
     return decode_members(command[1:]) if command[:1] == CONFIG else None
 
 

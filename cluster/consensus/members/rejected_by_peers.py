@@ -67,7 +67,7 @@ class PeerRejections(RaftComponent):
         return {
             peer
             for peer in self._roster.others
-            if max(since, self._engine.heard_from(peer)) < self._rejected_at.get(peer, since)
+            if max(since, self._engine.last_response_at(peer)) < self._rejected_at.get(peer, since)
         }
 
     def successor(self) -> str | None:
@@ -76,7 +76,7 @@ class PeerRejections(RaftComponent):
         is_due = self._engine.is_leader and at - self._gave_way_at > GIVE_WAY_AGAIN_S
         if (
             not is_due
-            or not (doubters := self._rejecting_peers())
+            or not (rejecting := self._rejecting_peers())
             or at - self._since < GIVE_WAY_AFTER_S
         ):
             return None
@@ -84,9 +84,9 @@ class PeerRejections(RaftComponent):
         candidates = [
             peer
             for peer in self._roster.voters
-            if peer not in doubters
+            if peer not in rejecting
             and self._network.epoch(peer)
-            and self._engine.heard_from(peer) > lately
+            and self._engine.last_response_at(peer) > lately
         ]
         if not candidates:
             return None

@@ -136,7 +136,8 @@ class Network(Protocol):
     def writable(self, peer: str) -> bool: ...
     def is_receiving(self, peer: str) -> bool: ...
     def folder(self, peer: str) -> str:
-        """The data folder id of a connected peer, or of this node itself; "" if unknown."""
+        """Return the data folder id of a connected peer, or of this node itself, or "" if
+        unknown."""
 
     def incarnation_of(self, peer: str) -> str | None:
         """Return the incarnation id that a connected peer last reported."""
@@ -286,7 +287,7 @@ class Mesh:
             link = self._links.get(peer)
             if link is not None:
                 link.refuse(self._refusal(peer) or "not_a_member")
-        self.look_again()
+        self.revalidate_peers()
         for peer in peers:
             if peer not in self._peers and peer != self.node_id:
                 self._peers[peer] = (
@@ -320,7 +321,7 @@ class Mesh:
 
     # Called by links -----------------------------------------------------------------------
 
-    def look_again(self) -> None:
+    def revalidate_peers(self) -> None:
         """Validate all connected peers again, and close the links that are no longer allowed."""
         for peer, link in list(self._links.items()):
             if refusal := self._refusal(peer):

@@ -195,7 +195,7 @@ class Link(asyncio.Protocol):
         """Handle a repeated `Hello`, in which only the peer's incarnation id may have changed."""
         assert self.hello is not None
         self.hello = msgspec.structs.replace(self.hello, life=hello.life)
-        self._mesh.look_again()
+        self._mesh.revalidate_peers()
 
     def announce_incarnation(self, incarnation: str) -> None:
         """Resend `Hello` if this node's incarnation id changed and the peer's release supports

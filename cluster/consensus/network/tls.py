@@ -37,12 +37,12 @@ _REASONS = (
 
 
 def node_uri(node_id: str) -> str:
-    """The name of a node in its certificate."""
+    """Return the name of a node in its certificate."""
     return NODE_URI + quote(node_id, safe=":")
 
 
 def node_ids(certificate: Mapping[str, Any] | None) -> frozenset[str]:
-    """The node ids in a certificate that the ssl module has verified."""
+    """Return the node ids in a certificate that the ssl module has verified."""
     names = (certificate or {}).get("subjectAltName", ())
     return frozenset(
         unquote(value.removeprefix(NODE_URI))

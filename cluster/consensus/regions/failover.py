@@ -29,7 +29,7 @@ POLL_S = 0.02
 REPLY_S = 1.0
 AGAIN_S = 0.1
 DOUBT_S = 3.0  # A reason to refuse must last this long, because the primary may have just died.
-HEARD_WITHIN_MS = 1_000
+RECENT_CONTACT_MS = 1_000
 FOUNDING_S = 4.0
 FOUNDINGS_MAX = 4
 
@@ -68,7 +68,7 @@ async def fail_over(
             f"the failover was not started, because this node is not in the region {region}: "
             "send the request to a member in that region",
         )
-    before, heard_at = _applied(core), now() - core.regions.lease.silent_s()
+    before, contact_at = _applied(core), now() - core.regions.lease.silent_s()
     began_at = now()
 
     def is_done() -> bool:
@@ -85,7 +85,7 @@ async def fail_over(
                 raise
             raise _unfinished(str(error)) from None
         if replies and not attempt:
-            heard_at = now() - min(reply.silent_ms for reply in replies.values()) / 1000
+            contact_at = now() - min(reply.silent_ms for reply in replies.values()) / 1000
         if replies:
             order = FoundNow(_next_term(replies), region, at_ms + _ms_since(began_at), by)
             _order_founding(core, order, replies, by_commit=attempt % 2 == 1)
@@ -94,7 +94,7 @@ async def fail_over(
         if attempt + 1 == FOUNDINGS_MAX:
             raise _unfinished(f"the members in the region {region} did not elect a leader")
     absent = tuple(peer for peer in core.roster.voters if not core.network.epoch(peer))
-    return FailedOver(_applied(core)[-1], now() - heard_at, absent)
+    return FailedOver(_applied(core)[-1], now() - contact_at, absent)
 
 
 def _ms_since(at: float) -> int:
@@ -171,10 +171,12 @@ def _refusal(core: Core, region: str, replies: Replies, own: Replies) -> str:
         hint = "; if the lease has stopped it, run `quorate cluster lease off`"
         has_lease = bool(core.lease.period_ms)
         return f"{region} is the primary region already, and {leader} leads{hint * has_lease}"
-    hearing = sorted(peer for peer, reply in replies.items() if reply.silent_ms < HEARD_WITHIN_MS)
+    in_contact = sorted(
+        peer for peer, reply in replies.items() if reply.silent_ms < RECENT_CONTACT_MS
+    )
     voting = {p for p, r in replies.items() if generation_of(r.own_term) == current.generation}
-    if hearing or core.roster.is_majority(voting):
-        sign = f"{hearing[0]} hears a leader" if hearing else "a majority of the voters is up"
+    if in_contact or core.roster.is_majority(voting):
+        sign = f"{in_contact[0]} hears a leader" if in_contact else "a majority of the voters is up"
         return (
             f"the primary still answers ({sign}): use `quorate cluster switchover --to {region}`, "
             "which loses nothing"

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from cluster.consensus.component_dependencies import RaftComponent, Shared
-from cluster.consensus.members.change_safety_rules import HEARD_WITHIN_S, Membership
+from cluster.consensus.members.change_safety_rules import RECENT_CONTACT_S, Membership
 from cluster.consensus.members.member_list import MemberList, demoting, promoting, with_layout
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
 from cluster.consensus.public_types import MembershipError
@@ -139,8 +139,8 @@ class Placement(RaftComponent):
         else:
             candidates = self._steady_preferred()
         at = now()
-        lately = at - min(HEARD_WITHIN_S, self._config.election_min_ms / 1000)
-        candidates = [peer for peer in candidates if self._engine.heard_from(peer) > lately]
+        lately = at - min(RECENT_CONTACT_S, self._config.election_min_ms / 1000)
+        candidates = [peer for peer in candidates if self._engine.last_response_at(peer) > lately]
         if not candidates or at - self._transferred_at < TRANSFER_AGAIN_S:
             return None
         self._transferred_at = at
@@ -148,8 +148,9 @@ class Placement(RaftComponent):
         return max(candidates, key=lambda peer: (self._replicator.acked(peer), peer))
 
     def _steady_preferred(self) -> list[str]:
-        """Each node says whether its own region is preferred. A leader that does so never hands
-        over, so nodes with conflicting settings cannot pass the leadership back and forth."""
+        """Return the voters in the preferred region that have stayed healthy. Each node says
+        whether its own region is preferred. A leader that does so never hands over, so nodes with
+        conflicting settings cannot pass the leadership back and forth."""
         if PREFERRED in self._config.meta:
             return []
         at, known = now(), self._steady_since

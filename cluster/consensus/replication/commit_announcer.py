@@ -45,7 +45,7 @@ class Announcer(RaftComponent):
         self._announced_at = 0.0
         self._is_planned = False
 
-    def look(self) -> None:
+    def announce_if_advanced(self) -> None:
         """Schedule an announcement if the commit index has advanced. Called after each run."""
         commit = self._engine.commit_index
         if not self._engine.is_leader:

@@ -35,8 +35,8 @@ class Election(RaftComponent):
     def __init__(self, shared: Shared, space: Space) -> None:
         super().__init__(shared)
         self._space = space
-        self.last_heard = -math.inf
-        self._heard_before_loss = -math.inf
+        self.last_contact_at = -math.inf
+        self._contact_before_loss = -math.inf
         self._stall_resets = 0
         self._round = 0
         self._granted: set[str] = set()
@@ -50,9 +50,9 @@ class Election(RaftComponent):
 
     # What the driver tells -----------------------------------------------------------------
 
-    def heard_leader(self) -> None:
+    def note_leader_contact(self) -> None:
         """Record a valid append from the current leader, and abandon any pre-vote."""
-        self.last_heard = now()
+        self.last_contact_at = now()
         self._stall_resets = 0
         self._won = False
         self._granted.clear()
@@ -60,7 +60,7 @@ class Election(RaftComponent):
     @property
     def last_contact(self) -> float:
         """When this node last heard a leader, even if that leader's connection has closed since."""
-        return max(self.last_heard, self._heard_before_loss)
+        return max(self.last_contact_at, self._contact_before_loss)
 
     def slept(self) -> None:
         """Restart the election timeout after this node stalled, as the leader is probably fine."""
@@ -81,7 +81,7 @@ class Election(RaftComponent):
         if engine.leader() != peer or not self._guards.on("disconnect_hint"):
             return
         engine.forget_leader()
-        self._heard_before_loss, self.last_heard = self.last_contact, -math.inf
+        self._contact_before_loss, self.last_contact_at = self.last_contact, -math.inf
         hint = now() + uniform(0, self._config.disconnect_hint_ms / 1000)
         engine.deadline = min(engine.deadline, hint)
 
@@ -126,9 +126,11 @@ class Election(RaftComponent):
         window = self._config.election_min_ms / 1000
         engine = self._engine
         if not engine.is_leader:
-            return now() - self.last_heard < window
-        heard = sum(now() - engine.heard_from(peer) < window for peer in self._roster.voters)
-        return heard + 1 >= self._roster.quorum
+            return now() - self.last_contact_at < window
+        in_contact = sum(
+            now() - engine.last_response_at(peer) < window for peer in self._roster.voters
+        )
+        return in_contact + 1 >= self._roster.quorum
 
     # Pre-vote ----------------------------------------------------------------------------
 

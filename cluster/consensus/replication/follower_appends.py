@@ -81,7 +81,7 @@ class Acceptor:
         if message.seq == 0:
             return  # A commit announcement needs no reply.
         if self.space.is_out:
-            self.space.tell(peer)
+            self.space.report_full(peer)
         if plan.reset_to is not None:
             reply = AppendReply(message.term, message.seq, plan.reset_to, True, False)
             self.send_queue.send_when_durable(peer, reply)
@@ -91,7 +91,7 @@ class Acceptor:
         else:
             self._answer_heartbeat(peer, message, plan.matched)
 
-    def on_chunk_heard(self, peer: str, message: SnapshotChunk) -> bool:
+    def on_chunk_received(self, peer: str, message: SnapshotChunk) -> bool:
         """Treat a snapshot chunk as a heartbeat. Return whether it came from the current leader."""
         if not self._is_from_leader(peer, message.term):
             return False
@@ -188,7 +188,7 @@ class Acceptor:
             known = plan.matched if plan.reset_to is None else 0
             commit = min(commit, known)
         extends_log = plan.prev_index == self.journal.last_index  # The append needs no truncation.
-        if not extends_log or not self.engine.hear(peer, term, commit, plan.entries):
+        if not extends_log or not self.engine.append_directly(peer, term, commit, plan.entries):
             self.engine.deliver(
                 peer,
                 {
@@ -200,7 +200,7 @@ class Acceptor:
                     "prevLogTerm": plan.prev_term,
                 },
             )
-        self.election.heard_leader()
+        self.election.note_leader_contact()
 
     def _answer_heartbeat(self, peer: str, message: Append, matched: int) -> None:
         """Reply without waiting for entries to be written, acknowledging only those already

@@ -105,7 +105,10 @@ def choose(core: Core, target: str | None) -> str:
         lately = now() - core.config.election_min_ms / 1000
         return max(
             connected,
-            key=lambda peer: (core.engine.heard_from(peer) > lately, core.replicator.acked(peer)),
+            key=lambda peer: (
+                core.engine.last_response_at(peer) > lately,
+                core.replicator.acked(peer),
+            ),
         )
     if target not in core.roster.voters:
         raise TransferError(f"{target} is not another voting member of this cluster")

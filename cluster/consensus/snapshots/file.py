@@ -129,7 +129,8 @@ def read_copy(file: Readable) -> tuple[bytes, int, int, Iterator[bytes]]:
 
 
 def read_members(storage: Storage, snapshot: SnapshotFile, cluster: bytes) -> MemberList:
-    """The configuration as of the snapshot; SnapshotFileError if it cannot be read."""
+    """Return the configuration as of the snapshot. Raises SnapshotFileError if it cannot be
+    read."""
     all_chunks = _read_all_chunks(storage, snapshot.path, cluster, snapshot.index, snapshot.term)
     with contextlib.closing(all_chunks):
         return _members_in(next(all_chunks, b""))

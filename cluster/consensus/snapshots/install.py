@@ -70,7 +70,7 @@ class Installer:
             return
         if acceptor.space.is_out or now() < self._no_room_until:
             self._receiver.abandon()
-            acceptor.space.tell(peer)
+            acceptor.space.report_full(peer)
             return
         try:
             have = self._receiver.on_chunk(peer, chunk, data)
@@ -79,7 +79,7 @@ class Installer:
             acceptor.counters.errors["no_room_for_snapshot"] += 1
             logger.error("this node's disk has no room for snapshot %d: %s", chunk.index, error)
             self._receiver.abandon()
-            acceptor.space.tell(peer)
+            acceptor.space.report_full(peer)
             return
         acceptor.send_queue.send(peer, SnapshotReply(chunk.term, chunk.seq, chunk.index, have))
 
@@ -167,23 +167,23 @@ def choose_snapshot(
     A damaged snapshot is skipped only if the journal reaches back to an older one. Otherwise this
     raises ConsensusStartError.
     """
-    complaints: list[str] = []
+    problems: list[str] = []
     for snapshot in store.all():
         try:
             store.validate(snapshot)
         except (SnapshotFileError, OSError) as error:
-            complaints.append(f"snapshot {snapshot.path} is damaged: {error}")
+            problems.append(f"snapshot {snapshot.path} is damaged: {error}")
             continue
-        if complaints and found.base_index > snapshot.index:
+        if problems and found.base_index > snapshot.index:
             break
-        for complaint in complaints:
-            logger.error("%s; starting from %s, an older snapshot", complaint, snapshot.path)
+        for problem in problems:
+            logger.error("%s; starting from %s, an older snapshot", problem, snapshot.path)
         _check_reach(store, found, snapshot.index)
         return snapshot
     if not guards.on("b5_refuse_damage"):
         return None  # what the library does: start with nothing, and vote
-    if complaints:
-        raise ConsensusStartError(f"this node cannot start, because {complaints[0]}; {FIX}")
+    if problems:
+        raise ConsensusStartError(f"this node cannot start, because {problems[0]}; {FIX}")
     _check_reach(store, found, 1)
     return None
 

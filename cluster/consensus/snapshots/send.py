@@ -53,9 +53,9 @@ class SnapshotSender:
 
     @classmethod
     def open(cls, store: SnapshotStore, chunk_bytes: int) -> SnapshotSender | None:
-        """The newest snapshot in the folder; None if there is none that can be opened."""
+        """Open the newest snapshot in the folder, or return None if none can be opened."""
         for snapshot in store.all():
-            if snapshot.index in store.rotten:
+            if snapshot.index in store.corrupt:
                 continue
             try:
                 descriptor = store.storage.open(snapshot.path, Open.READ)

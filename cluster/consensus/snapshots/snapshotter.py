@@ -247,12 +247,12 @@ class Snapshotter:
             return
         self._core.counters.errors["rotten_snapshot"] += 1
         logger.error("this node's snapshot is damaged: %s; taking a new one", damage)
-        store.rotten.add(index)
+        store.corrupt.add(index)
         replicator.drop_senders()
         if self.newest is not None and self.newest.index == index:
             self.newest = None
         newer = await self.take()
-        store.rotten.discard(index)
+        store.corrupt.discard(index)
         if newer != index:  # Otherwise the new file has overwritten it.
             await self._host.offload(lambda: store.discard(index))
         replicator.drop_senders()

@@ -35,7 +35,7 @@ class SnapshotStore:
         self.storage = storage
         self.folder = folder
         self.cluster_id = cluster_id
-        self.rotten: set[int] = set()  # Indexes of snapshots found damaged; they are never sent.
+        self.corrupt: set[int] = set()  # Indexes of snapshots found damaged; they are never sent.
         self.past: LogArchive | None = None
 
     def all(self) -> list[SnapshotFile]:
@@ -48,13 +48,14 @@ class SnapshotStore:
         return sorted(found, key=lambda snapshot: snapshot.index, reverse=True)
 
     def read(self, snapshot: SnapshotFile) -> Iterator[bytes]:
-        """The content, every byte checked; SnapshotFileError on the first damage."""
+        """Iterate over the verified content. Raises SnapshotFileError at the first damage."""
         return read_chunks(
             self.storage, snapshot.path, self.cluster_id, snapshot.index, snapshot.term
         )
 
     def members(self, snapshot: SnapshotFile) -> MemberList:
-        """The configuration as of the snapshot; SnapshotFileError if it cannot be read."""
+        """Return the configuration as of the snapshot. Raises SnapshotFileError if it cannot be
+        read."""
         return read_members(self.storage, snapshot, self.cluster_id)
 
     def validate(self, snapshot: SnapshotFile) -> None:

@@ -95,8 +95,8 @@ class Chunk:
         self._packed = packed
         self._columns: dict[str, list[Any]] = {}
         self._rows_made = 0
-        self._whole: list[Sequence[Any]] = []  # all columns, once many rows are made
-        self.is_whole = True  # False: a later release wrote fields that are left out here
+        self._all_columns: list[Sequence[Any]] = []  # all columns, once many rows are made
+        self.has_all_fields = True  # False: a later release wrote fields that are left out here
         self.data_bytes = data_bytes
         # called with the growth of `memory_bytes`
         self.on_growth: Callable[[int], None] | None = None
@@ -127,7 +127,7 @@ class Chunk:
             if given[_PLACES[name]] is None:
                 raise ValueError(f"the column {name} is missing from a chunk of the job history")
         chunk = cls(packed.count, given, len(data))
-        chunk.is_whole = len(packed.columns) <= len(FIELDS)
+        chunk.has_all_fields = len(packed.columns) <= len(FIELDS)
         chunk.column("job_id"), chunk.column("index")  # every reader needs these two
         return chunk
 
@@ -177,15 +177,15 @@ class Chunk:
         return size
 
     def has(self, name: str) -> bool:
-        """Whether any row has a non-default value in this field."""
+        """Returns whether any row has a non-default value in this field."""
         return self._packed[_PLACES[name]] is not None
 
     def row(self, position: int) -> FinishedJob:
         """Builds the row at `position`. Raises MsgspecError if it is damaged."""
         self._rows_made += 1
         if self._rows_made > SINGLE_ROWS_MAX:
-            self._whole = self._whole or [self.column(name) for name in FIELDS]
-            return msgspec.convert([column[position] for column in self._whole], FinishedJob)
+            self._all_columns = self._all_columns or [self.column(name) for name in FIELDS]
+            return msgspec.convert([column[position] for column in self._all_columns], FinishedJob)
         values = [
             self._columns[name][position]
             if name in self._columns
@@ -197,7 +197,7 @@ class Chunk:
         return msgspec.convert(values, FinishedJob)
 
     def find(self, job_id: int) -> int | None:
-        """The position of a job's row."""
+        """Returns the position of a job's row."""
         position = bisect.bisect_left(self.ids, job_id)
         if position < len(self.ids) and self.ids[position] == job_id:
             return position
@@ -249,16 +249,16 @@ def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
     occurs twice, because ids are unique within a chunk."""
     ids = list(chain.from_iterable(each.ids for each in chunks))
     present = [name for name in FIELDS if any(each.has(name) for each in chunks)]
-    whole: Values = {}
+    combined: Values = {}
     for name in present:
         found = list(chain.from_iterable(each.taken_apart(name) for each in chunks))
-        whole[name] = list(map(_frozen, found)) if name in NESTED else found
+        combined[name] = list(map(_frozen, found)) if name in NESTED else found
     for positions in _split_duplicates(ids):
         if len(positions) == len(ids) and all(map(lt, ids, ids[1:])):
-            yield whole, len(ids)
+            yield combined, len(ids)
         else:
             yield (
-                {name: [whole[name][each] for each in positions] for name in present},
+                {name: [combined[name][each] for each in positions] for name in present},
                 len(positions),
             )
 

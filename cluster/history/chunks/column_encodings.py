@@ -176,14 +176,16 @@ def pack(values: Sequence[Any]) -> Column:
         count, (first,) = len(values.lengths), values.first(1)
         if values.lengths.count(len(first)) == count and values.data == first * count:
             return ConstantColumn(first)
-        if _are_few(values.first(SAMPLE_ROWS)):
+        if _has_low_cardinality(values.first(SAMPLE_ROWS)):
             return pack(values.first(count))
         return BytesColumn(_lengths(values.lengths), values.data)
     first = values[0]
     if _is_same(values):
         return ConstantColumn(first)
     if isinstance(values, Repeated):
-        return _few_runs(values) or pack([*chain.from_iterable(map(repeat, values, values.times))])
+        return _run_length_column(values) or pack(
+            [*chain.from_iterable(map(repeat, values, values.times))]
+        )
     if type(first) is int:
         return _runs(values) or _near(values) or PlainColumn(list(values))
     return _table(values) or _joined(values) or PlainColumn(list(values))
@@ -266,7 +268,7 @@ def _runs(values: Sequence[int]) -> RunLengthColumn | None:
     return RunLengthColumn([value for value, _ in runs], [rows for _, rows in runs])
 
 
-def _few_runs(values: Repeated) -> RunLengthColumn | None:
+def _run_length_column(values: Repeated) -> RunLengthColumn | None:
     """Run-length encodes repeated integers without expanding them; None if there are too many
     runs."""
     if type(values[0]) is not int:
@@ -278,8 +280,8 @@ def _few_runs(values: Repeated) -> RunLengthColumn | None:
         else:
             runs.values.append(value)
             runs.rows.append(times)
-    few = min(SAMPLE_ROWS, sum(values.times)) // RUN_ROWS_MIN
-    return runs if len(runs.rows) <= few else None
+    runs_max = min(SAMPLE_ROWS, sum(values.times)) // RUN_ROWS_MIN
+    return runs if len(runs.rows) <= runs_max else None
 
 
 def _near(values: Sequence[int]) -> OffsetColumn | None:
@@ -293,7 +295,7 @@ def _near(values: Sequence[int]) -> OffsetColumn | None:
 
 
 def _table(values: Sequence[Any]) -> DictionaryColumn | None:
-    if not _are_few(values[:SAMPLE_ROWS]):
+    if not _has_low_cardinality(values[:SAMPLE_ROWS]):
         return None
     places = {value: place for place, value in enumerate(dict.fromkeys(values))}
     if len(places) > min(TABLE_VALUES_MAX, len(values) // 2):
@@ -301,8 +303,8 @@ def _table(values: Sequence[Any]) -> DictionaryColumn | None:
     return DictionaryColumn(list(places), bytes(map(places.__getitem__, values)))
 
 
-def _are_few(sample: Sequence[Any]) -> bool:
-    """Whether the sample has few enough distinct values for dictionary encoding."""
+def _has_low_cardinality(sample: Sequence[Any]) -> bool:
+    """Returns whether the sample has few enough distinct values for dictionary encoding."""
     return len(set(sample)) <= SAMPLE_ROWS // 4
 
 

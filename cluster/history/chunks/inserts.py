@@ -135,7 +135,8 @@ def _with_defaults(values: Values) -> Values:
 
 
 def _summary(values: Values) -> tuple[int, str | None]:
-    """The statuses as bits; all queues, names and tags as one text, or None if it is too long."""
+    """Returns the statuses as bits, and all queues, names and tags as one text (None if it is too
+    long)."""
     statuses = 0
     for status in set(values["status"]):
         statuses |= STATUS_BITS.get(status, OTHER_STATUS_BIT)

@@ -66,7 +66,8 @@ class Merger:
     may change."""
 
     def __init__(self, reader: Store, writer: Store, span_ms: int) -> None:
-        """`span_ms` is the largest difference between finish times within a merged chunk."""
+        """Sets up merging. `span_ms` is the largest difference between finish times within a merged
+        chunk."""
         self._reader = reader
         self._writer = writer
         # a pass measures from the last finish time in a range's first chunk
@@ -213,7 +214,7 @@ def _decoded(form: int, blob: bytes) -> Chunk | None:
         read = Chunk.decode(form, blob)
     except (zlib.error, msgspec.MsgspecError, ValueError):
         return None
-    return read if read.is_whole else None
+    return read if read.has_all_fields else None
 
 
 def restart_passes(db: sqlite3.Connection) -> None:

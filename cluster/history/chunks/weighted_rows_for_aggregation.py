@@ -53,7 +53,7 @@ class WeightedRows:
         return found
 
     def has(self, name: str) -> bool:
-        """Whether any row has a non-default value in this field."""
+        """Returns whether any row has a non-default value in this field."""
         return any(chunk.has(name) for chunk, _ in self._parts)
 
 

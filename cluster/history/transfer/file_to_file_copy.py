@@ -41,7 +41,7 @@ def copies(store: Store, after: int, index: int) -> tuple[int | None, list[bytes
     """Returns a cursor (None at the end) and the next encoded chunks after chunk id `after`. Omits
     jobs that finished after log entry `index`. Raises HistoryError."""
     found, size = list[bytes](), 0
-    with store.moment():
+    with store.read_transaction():
         chunks = store.db.execute(
             "SELECT id, form, rows, sum, last_index FROM chunk WHERE id > ? ORDER BY id", (after,)
         )

@@ -92,7 +92,7 @@ def without(
 
 
 def read(db: sqlite3.Connection) -> list[Gap]:
-    """All gaps, in the order of the log."""
+    """Returns all gaps, in the order of the log."""
     found = db.execute(
         "SELECT first_index, after_id, last_index, until_ms FROM gap ORDER BY first_index"
     )
@@ -133,5 +133,5 @@ def merged(gaps: Iterable[Gap]) -> list[Gap]:
 
 
 def total_entries(gaps: Iterable[Gap]) -> int:
-    """How many log entries lie in the gaps."""
+    """Returns how many log entries lie in the gaps."""
     return sum(gap.last_index - gap.first_index + 1 for gap in gaps)

@@ -42,15 +42,15 @@ def cut(
     rows = sorted(_picks(chunks, start, reach, since_ms))
     step_bytes = step_journals.sizes(db, [job_id for _, job_id, _, _ in rows[:ROWS_MAX]])
     taken = _fitting(chunks, rows, step_bytes)
-    whole = len(taken) == len(rows)
-    end = LogPlace(reach + 1) if whole else LogPlace(*taken[-1][:2])
+    covers_all = len(taken) == len(rows)
+    end = LogPlace(reach + 1) if covers_all else LogPlace(*taken[-1][:2])
     return TransferMessage(
         *start,
         *end,
         rows=len(taken),
         kept_from_ms=pruned_ms,
         chunks=list(_packed(chunks, taken)),
-        events=[each for each in events if whole or schedule_runs.index_of(each) <= end.entry],
+        events=[each for each in events if covers_all or schedule_runs.index_of(each) <= end.entry],
         steps=step_journals.stored(
             db, [job_id for _, job_id, _, _ in taken if job_id in step_bytes]
         ),

@@ -236,7 +236,7 @@ class Exchange:
     def _cut(
         self, store: Store, seal: TransferCodec, start: LogPlace, last_index: int, since_ms: int
     ) -> tuple[int, bytes]:
-        with store.moment():
+        with store.read_transaction():
             standing = store.standing()
             lacking = [gap.entries for gap in standing.gaps]
             for first, last in gaps.between(standing.complete_to, lacking):
@@ -287,7 +287,7 @@ def _write(store: Store, message: TransferMessage, chunks: Checked) -> StoreResu
 
 
 def _is_last(db: sqlite3.Connection, start: LogPlace, end: LogPlace) -> bool:
-    """Whether the range from `start` to `end` fills the last gap."""
+    """Returns whether the range from `start` to `end` fills the last gap."""
     return not any(gaps.subtract(gap, start, end) for gap in gaps.read(db))
 
 

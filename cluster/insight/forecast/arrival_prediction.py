@@ -57,7 +57,7 @@ class Arrivals:
         return jobs * (low if high > SIMILAR_RATIO * low else (one + other) / 2) / one
 
     def is_burst(self, lane: Lane, step: int) -> bool:
-        """Whether this step's jobs arrive in one burst instead of evenly."""
+        """Returns whether this step's jobs arrive in one burst instead of evenly."""
         first = step - DAY * (max(step - self.now, 0) // DAY + 1)
         return 2 * self.came(lane, first) > self.came(lane, first - NEAR, first + NEAR)
 
@@ -72,7 +72,7 @@ class Arrivals:
         return sum(each for each in more if each > 0)
 
     def is_steady(self, lane: Lane) -> bool:
-        """Whether jobs arrived repeatedly during the last hour and are still arriving."""
+        """Returns whether jobs arrived repeatedly during the last hour and are still arriving."""
         steps = [step for step in range(self.now - HOUR, self.now + 1) if self.came(lane, step)]
         return len(steps) >= NEAR and steps[-1] >= self.now - 1
 

@@ -119,7 +119,7 @@ def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
         dict[str, RunTrace](),
     )
     unread, name = set[str](), ""
-    with store.moment():
+    with store.read_transaction():
         while name := schedule_runs.next_schedule(store.db, name):
             if (now_s := time.thread_time()) > end_s:
                 break

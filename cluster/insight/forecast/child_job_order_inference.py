@@ -28,7 +28,7 @@ class Stage(NamedTuple):
 
     source: Source
     lane: Lane
-    brood: ChildJobStats
+    children: ChildJobStats
     made: int
     after: tuple[int, ...]
     gap_ms: float
@@ -36,12 +36,12 @@ class Stage(NamedTuple):
     @property
     def is_gradual(self) -> bool:
         """Whether some jobs became due only after others had finished."""
-        return self.brood.last_due_ms >= self.brood.first_end_ms
+        return self.children.last_due_ms >= self.children.first_end_ms
 
     @property
     def least_ms(self) -> float:
         """The stage's duration with unlimited slots, given that its jobs become due gradually."""
-        child_stats = self.brood
+        child_stats = self.children
         busy = min(child_stats.busy_ms / max(child_stats.open_ms, 1), 1.0)
         return (
             busy * (child_stats.last_end_ms - child_stats.first_due_ms) if self.is_gradual else 0.0
@@ -51,23 +51,23 @@ class Stage(NamedTuple):
 class RunPattern(NamedTuple):
     """The pattern of a schedule's runs, from the run that began at `start_ms` and continued for
     `tail_ms` after its last stage. `left_alone` are the children that it does not wait for.
-    `has_strangers` means that jobs not marked as its children finished with every run."""
+    `has_unlinked_children` means that jobs not marked as its children finished with every run."""
 
     stages: Sequence[Stage] = ()
     start_ms: int = 0
     tail_ms: float = 0.0
     is_sure: bool = False
     left_alone: frozenset[Source] = frozenset()
-    has_strangers: bool = False
+    has_unlinked_children: bool = False
 
 
 class TracedJobs:
-    """The jobs of a trace, split into the run's children (`own`) and others (`strangers`). `counts`
-    says which lanes can hold children."""
+    """The jobs of a trace, split into the run's children (`own`) and others (`unlinked_children`).
+    `counts` says which lanes can hold children."""
 
     def __init__(self, state: State, trace: RunTrace, counts: Callable[[Lane], bool]) -> None:
         self.own = defaultdict[tuple[Source, Lane, str], ChildJobStats](ChildJobStats)
-        self.strangers = defaultdict[Lane, ChildJobStats](ChildJobStats)
+        self.unlinked_children = defaultdict[Lane, ChildJobStats](ChildJobStats)
         self.deeper = set[Lane]()
         self.flows = defaultdict[Source, set[int]](set)
         self.jobs = defaultdict[Source, int](int)
@@ -85,7 +85,7 @@ class TracedJobs:
                 self.jobs[source] += child_stats.jobs
             else:
                 if maker not in trace.others:
-                    self.strangers[origin.lane].add(child_stats)
+                    self.unlinked_children[origin.lane].add(child_stats)
                     if origin.is_deeper or maker > trace.job_id:
                         self.deeper.add(origin.lane)
                 continue
@@ -124,7 +124,7 @@ def routine_of(
     with_them = [
         {
             lane
-            for lane, child_stats in work.strangers.items()
+            for lane, child_stats in work.unlinked_children.items()
             if _ends_with(trace, child_stats.last_end_ms)
         }
         for trace, work in zip(traces, works, strict=True)
@@ -134,21 +134,21 @@ def routine_of(
         work.own.items(), key=lambda at: at[1].last_end_ms
     ):
         if source not in left_alone:
-            ends_ms = [each.brood.last_end_ms for each in stages]
+            ends_ms = [each.children.last_end_ms for each in stages]
             before = bisect_right(ends_ms, child_stats.first_due_ms)
             gap_ms = child_stats.first_due_ms - (ends_ms[before - 1] if before else trace.start_ms)
             after = tuple(range(before)[-BEFORE_MAX:])
             stages.append(
                 Stage(source, lane, child_stats, work.made(source), after, max(gap_ms, 0))
             )
-    last_ms = stages[-1].brood.last_end_ms if stages else trace.end_ms
+    last_ms = stages[-1].children.last_end_ms if stages else trace.end_ms
     is_sure = bool(stages) and (work.only_calls or _ends_with(trace, last_ms))
-    strangers = set.intersection(*with_them) if len(traces) > 1 else set()
+    unlinked = set.intersection(*with_them) if len(traces) > 1 else set()
     # its children explain its end, but they may wait for their own
     if stages and _ends_with(trace, last_ms):
-        strangers &= work.deeper
+        unlinked &= work.deeper
     tail_ms = trace.end_ms - last_ms
-    return RunPattern(stages, trace.start_ms, tail_ms, is_sure, left_alone, bool(strangers))
+    return RunPattern(stages, trace.start_ms, tail_ms, is_sure, left_alone, bool(unlinked))
 
 
 def _ends_with(trace: RunTrace, end_ms: int) -> bool:

@@ -33,7 +33,7 @@ from cluster.machine.tables import Job
 RUNS_MAX = 50  # future runs per schedule whose stages are modelled
 
 IF_IT_WAITS = "if it waits for the jobs that it submits, which its last runs do not show"
-STRANGERS = (
+UNLINKED_CHILDREN = (
     "it seems to wait for jobs that are not counted, as their keys do not begin with its id, so it "
     "may take longer"
 )
@@ -68,8 +68,8 @@ class ChildWaits:
         for name, named in runs.items():
             routine = self._routine(named[0], traces)
             for place, run in enumerate(named):
-                if routine.has_strangers:
-                    run.guesses += (STRANGERS,)
+                if routine.has_unlinked_children:
+                    run.guesses += (UNLINKED_CHILDREN,)
                 if traces.lacks(name):
                     run.guesses += (UNREAD,)
                 elif not traces.ended.get(name, True):
@@ -92,8 +92,8 @@ class ChildWaits:
         return routine_of(self._state, ended, lambda lane: self._counts(run, lane), alive)
 
     def _counts(self, run: TrackedRun, lane: Lane) -> bool:
-        """Whether a lane can hold the run's children: it is not excluded and has the same tenant.
-        Another tenant's key could start with the same id."""
+        """Returns whether a lane can hold the run's children: it is not excluded and has the same
+        tenant. Another tenant's key could start with the same id."""
         tenants = map(self._kinds.tenant_of, (run.queues[0], lane[0]))
         return len({*tenants}) == 1 and not leaves_out(self._without, lane)
 
@@ -223,7 +223,7 @@ class ChildWaits:
         for place, stage in enumerate(routine.stages):
             count, own = made.get(stage.source, 0), tuple(there.get(stage.source, ()))
             left = 1 - count / stage.made if not count or _submits_gradually(stage) else 0.0
-            jobs = round(stage.brood.jobs * left)
+            jobs = round(stage.children.jobs * left)
             if jobs <= 0 or (place <= over and stage.source[0]):
                 ends.append(own)
                 continue
@@ -232,8 +232,8 @@ class ChildWaits:
             if not after:
                 after, gap_ms = tuple(head), gap_ms - (_head_ms(routine) if head else idle_ms)
             begin = (add(Part(after, lasts_ms=max(gap_ms, 0.0), is_prompt=True)),)
-            lots = ((self._kinds.usual(*stage.lane), jobs),)
-            work = add(Part(begin, lots, max(run.start_ms, 0.0), is_prompt=True))
+            cohorts = ((self._kinds.usual(*stage.lane), jobs),)
+            work = add(Part(begin, cohorts, max(run.start_ms, 0.0), is_prompt=True))
             least = add(Part(begin, lasts_ms=stage.least_ms * left, is_prompt=True))
             ends.append((*own, work, least))
             self.stages.add(work)
@@ -243,7 +243,7 @@ class ChildWaits:
         return tuple({*head, *(part for some in ends for part in some)})
 
     def _expect(self, run: TrackedRun, routine: RunPattern, stage: Stage) -> None:
-        child_stats = stage.brood
+        child_stats = stage.children
         first_ms = run.start_ms + child_stats.first_due_ms - routine.start_ms
         count = (child_stats.last_due_ms - child_stats.first_due_ms) // STEP_MS + 1
         for step in range(count):
@@ -257,5 +257,6 @@ def _head_ms(routine: RunPattern) -> float:
 
 
 def _submits_gradually(stage: Stage) -> bool:
-    """Whether a stage submits its jobs gradually, so that more follow after the first ones."""
+    """Returns whether a stage submits its jobs gradually, so that more follow after the first
+    ones."""
     return stage.is_gradual and stage.made > 1

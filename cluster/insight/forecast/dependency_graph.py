@@ -199,12 +199,12 @@ class Parts:
             if step.state == lifecycle.RUNNING:
                 part.after = ()
         queues = tuple(sorted({plan.spec.queue for plan in flow.plans if plan.has_job}))
-        whole = self.add(Part(after=tuple(numbers)))
+        workflow_part = self.add(Part(after=tuple(numbers)))
         due_ms = flow.deadline_ms - self._now_ms if flow.deadline_ms else None
         start_ms = flow.created_ms - self._now_ms
         name = flow.name or str(flow.id)
         self.workflows[flow.id] = TrackedRun(
-            "workflow", name, queues, whole, start_ms, due_ms, waits_for
+            "workflow", name, queues, workflow_part, start_ms, due_ms, waits_for
         )
         self.named.append(self.workflows[flow.id])
 
@@ -225,7 +225,7 @@ class Parts:
             self.of_job[step.job_id] = number
         for first, (count, _) in step.runs.items():
             self._ranges.append((first, first + count, number))
-        jobs = step.unbegun
+        jobs = step.unstarted_items
         if step.state == lifecycle.SCHEDULED:
             jobs = jobs or (len(msgspec.json.decode(plan.items)) if plan.items else 1)
         if jobs:

@@ -19,8 +19,8 @@ class UnknownNameError(Exception):
 
 
 def leaves_out(without: AbstractSet[LeftOut], lane: Lane) -> bool:
-    """Whether a lane is excluded. A task name with a tenant prefix matches only that tenant's
-    jobs."""
+    """Returns whether a lane is excluded. A task name with a tenant prefix matches only that
+    tenant's jobs."""
     tasks = ("task", lane[1]), ("task", own_task(lane))
     return ("queue", lane[0]) in without or not without.isdisjoint(tasks)
 

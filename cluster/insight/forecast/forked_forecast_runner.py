@@ -43,10 +43,10 @@ from cluster.insight.forecast.simulation_input import build_input
 from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
 from cluster.insight.forecast.worker_pools import (
     ANYBODY,
+    ForecastPools,
     RequestedSize,
     UnknownPoolError,
     Viewer,
-    Workforce,
 )
 from cluster.machine.state import State
 
@@ -90,7 +90,7 @@ class HistoryInput(NamedTuple):
     hours: list[EncodedTotals]
     days: list[EncodedTotals]
     priorities: Mapping[Lane, int]
-    crews: Sequence[WorkerCount] = ()
+    worker_counts: Sequence[WorkerCount] = ()
     traces: RunTraces = RunTraces()
 
 
@@ -99,8 +99,8 @@ def forecast(
 ) -> ForecastResult:
     """Computes a forecast. It is slow and read-only. Raises UnknownPoolError and
     UnknownNameError."""
-    shifts = PoolSizePredictor(past.crews, now_ms)
-    force = Workforce(state, shifts, question.horizon_ms, question.wanted, question.viewer)
+    shifts = PoolSizePredictor(past.worker_counts, now_ms)
+    force = ForecastPools(state, shifts, question.horizon_ms, question.wanted, question.viewer)
     usual = RunStatistics(past.hours, past.days, now_ms)
     require_known(state, usual, question.without, question.viewer)
     horizon_ms, without = question.horizon_ms, question.without
@@ -214,16 +214,16 @@ async def _in_child(
         raise ForecastError(f"the forecast process could not be started: {error}") from None
     finally:
         os.close(writer)
-    heard = asyncio.ensure_future(asyncio.to_thread(_read_answer, reader, child))
+    reading = asyncio.ensure_future(asyncio.to_thread(_read_answer, reader, child))
     try:
         async with asyncio.timeout(TIME_S):
-            answer = await asyncio.shield(heard)
+            answer = await asyncio.shield(reading)
     except TimeoutError:
         raise ForecastError(
             f"the forecast was stopped, because it took longer than {TIME_S:.0f} seconds"
         ) from None
     finally:
-        if not heard.done():  # once the child is reaped, its pid may be reused
+        if not reading.done():  # once the child is reaped, its pid may be reused
             with contextlib.suppress(ProcessLookupError):
                 os.kill(child, signal.SIGKILL)
     if answer.startswith(GOOD):

@@ -12,7 +12,7 @@ from cluster.insight.forecast.arrival_prediction import Arrivals, Lane
 
 DAYS = 30  # fallback period for tasks that have not run recently
 ENOUGH = 20  # runs in the last two days needed to use their run times
-FEW = 100  # with fewer runs, the share of long runs is unreliable
+RELIABLE_RUNS_MIN = 100  # with fewer runs, the share of long runs is unreliable
 SURE = 1.645 / 0.1  # the mean is within 10 % with 90 % confidence
 SAMPLES = 64  # quantiles kept; a workflow step ends with its slowest job, so the tail matters
 # Bit-reversed order, median first, so that any prefix of the samples is representative.
@@ -34,7 +34,7 @@ class TaskStatistics(NamedTuple):
         """Whether the sample is too small for its variance."""
         mean = sum(self.runs_ms) / SAMPLES
         variance = sum((each - mean) ** 2 for each in self.runs_ms) / SAMPLES
-        return self.ran < FEW or self.ran * mean**2 < SURE**2 * variance
+        return self.ran < RELIABLE_RUNS_MIN or self.ran * mean**2 < SURE**2 * variance
 
 
 class RunStatistics:

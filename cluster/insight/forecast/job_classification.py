@@ -17,7 +17,7 @@ from cluster.insight.forecast.historical_job_statistics import (
 )
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart, KeyGroups, lock
 from cluster.insight.forecast.model import ENDLESS, Kind, Limit, Share
-from cluster.insight.forecast.worker_pools import Workforce
+from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
 from cluster.machine.jobs.keys.limit_key_table import Asks
 from cluster.machine.limits.table import MS_NS, Subject
@@ -32,22 +32,25 @@ class JobKinds:
     """A registry of job kinds. It creates them on demand and identifies them by their index in
     `all`."""
 
-    def __init__(self, state: State, force: Workforce, usual: RunStatistics, now_ms: int) -> None:
+    def __init__(
+        self, state: State, force: ForecastPools, usual: RunStatistics, now_ms: int
+    ) -> None:
         self._state, self._force, self._usual, self._now_ms = state, force, usual, now_ms
         self._room = Headroom(lambda: state, lambda: now_ms)
         self._room.has_new_tenants()
-        self._takes_turns = self._room.has_weights or bool(self._room.tenants)
+        self._uses_fair_share = self._room.has_weights or bool(self._room.tenants)
         self._known: dict[tuple[str, str, float, Apart], int] = {}
         self._lasting: dict[tuple[int, float], int] = {}
         self._subjects: dict[Subject, int] = {}
         self._crowds = KeyGroups(state, {})
-        self._turns: dict[tuple[str, str], int] = {}
+        self._fair_share_groups: dict[tuple[str, str], int] = {}
         self._priorities: dict[tuple[str, str], int] = {}
         self.all: list[Kind] = []
         self.limits: list[Limit] = []
         self.shares: list[Share] = []
         self.unknown: dict[str, set[str]] = {}  # tasks that have never ended, by queue
-        self.few: dict[tuple[str, str], int] = {}  # runs of a queue and task, where they are few
+        # runs of a queue and task, where they are few
+        self.small_samples: dict[tuple[str, str], int] = {}
 
     # -- priorities ------------------------------------------------------------------------------
 
@@ -85,7 +88,7 @@ class JobKinds:
             self.unknown.setdefault(queue, set()).add(task)
             statistics = TaskStatistics((ASSUMED_MS,) * SAMPLES)
         elif statistics.is_vague:
-            self.few[queue, task] = statistics.ran
+            self.small_samples[queue, task] = statistics.ran
         pools = force.takers(queue, task, wants)
         is_paused = tables.controls.pauses(queue, task)
         gate = next(blocking_gates(Facts(*is_paused, is_offered=bool(pools))), "")
@@ -98,7 +101,7 @@ class JobKinds:
             if subject in self._crowds.rooms:
                 limits.append((self._shared_limit(subject, "key_limit"), cost))
         if wants is not None and wants.resources:
-            places = sum(force.crews[pool].places(wants) for pool in pools)
+            places = sum(force.groups[pool].places(wants) for pool in pools)
             limits.append((self._add(Limit("resources", places)), 0))
         for name in dict.fromkeys(locks):
             limits.append((self._shared_limit(lock(name), "lock"), 0))
@@ -130,7 +133,7 @@ class JobKinds:
         return self._subjects[subject]
 
     def _fair_shares(self, queue: str) -> tuple[int, int]:
-        if not self._takes_turns:
+        if not self._uses_fair_share:
             return -1, -1
         room, tenant = self._room, self._room.tenant_of(queue)
         found = self._turn("tenant", tenant, room.tenant_weight(tenant)) if room.tenants else -1
@@ -138,10 +141,10 @@ class JobKinds:
         return found, own
 
     def _turn(self, kind: str, name: str, weight: int) -> int:
-        if (kind, name) not in self._turns:
-            self._turns[kind, name] = len(self.shares)
+        if (kind, name) not in self._fair_share_groups:
+            self._fair_share_groups[kind, name] = len(self.shares)
             self.shares.append(Share(weight))
-        return self._turns[kind, name]
+        return self._fair_share_groups[kind, name]
 
     # -- many keys -------------------------------------------------------------------------------
 

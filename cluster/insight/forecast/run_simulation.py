@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, STRANGERS
+from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, UNLINKED_CHILDREN
 from cluster.insight.forecast.dependency_graph import TrackedRun
 from cluster.insight.forecast.model import Answer, ModelInput, QueueProjection, run
 from cluster.insight.forecast.simulation_input import ForecastInput
@@ -128,7 +128,7 @@ def _queue(
         delayed=_delayed(
             forecast_input.later.get(name, {}), forecast_input.outlook.horizon_ms, len(waits)
         ),
-        few=uncertainties.few_before(course.empty_ms, (name,)),
+        few=uncertainties.small_sample_warnings(course.empty_ms, (name,)),
     )  # fmt: skip
     if course.empty_ms is None and course.waiting:
         result.more_slots = more.find(name, lambda a: a.queues[name].empty_ms is not None)
@@ -146,7 +146,8 @@ def _delayed(later: dict[float, int], horizon_ms: float, count: int) -> list[int
 
 
 def _is_late(each: TrackedRun, answer: Answer, horizon_ms: float) -> bool | None:
-    """Whether a run misses its deadline; None if that is unknown or it has no deadline."""
+    """Returns whether a run misses its deadline, or None if that is unknown or it has no
+    deadline."""
     ended_ms = answer.ended_ms[each.part]
     if each.due_ms is None or each.waits_for:
         return None
@@ -188,7 +189,7 @@ def _run(
     queues = (*sorted(each.needs), *each.queues)
     # Uncounted children make "in time" uncertain. Children that it may not wait for make "late"
     # uncertain.
-    is_open = is_late is None or (IF_IT_WAITS if is_late else STRANGERS) in each.guesses
+    is_open = is_late is None or (IF_IT_WAITS if is_late else UNLINKED_CHILDREN) in each.guesses
     result = RunResult(
         each.what, each.name, each.queues, now_ms + each.start_ms,
         None if ended_ms is None or each.waits_for else now_ms + ended_ms,
@@ -196,7 +197,8 @@ def _run(
         None if is_open else not is_late, each.waits_for,
         unknown=uncertainties.before(ended_ms, queues),
         workflows=len(group) if each.what == "workflow" else 0,
-        few=uncertainties.few_before(ended_ms, queues), needs=each.needs, guesses=[*each.guesses],
+        few=uncertainties.small_sample_warnings(ended_ms, queues),
+        needs=each.needs, guesses=[*each.guesses],
     )  # fmt: skip
     if result.end_ms is not None:
         result.late_ms = result.end_ms + UNSEEN * answer.later_ms[each.part]

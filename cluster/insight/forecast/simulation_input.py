@@ -22,7 +22,7 @@ from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart
 from cluster.insight.forecast.model import JobCohort, ModelInput, Running
-from cluster.insight.forecast.worker_pools import Workforce
+from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import Span, all_spans
@@ -32,7 +32,8 @@ from cluster.machine.tables import Job, SpecRow
 DRAWS_MAX = 16  # samples per group of jobs that arrive together
 GOLDEN = (5**0.5 - 1) / 2  # its multiples form a low-discrepancy sequence
 
-MOMENTS = 1_440  # time buckets over the horizon; jobs due in the same bucket are counted together
+# time buckets over the horizon; jobs due in the same bucket are counted together
+TIME_BUCKETS = 1_440
 PARTS = 4  # batches into which a step's arrivals are split, unless they come in a burst
 
 
@@ -97,7 +98,7 @@ class _Reader:
         self,
         state: State,
         usual: RunStatistics,
-        force: Workforce,
+        force: ForecastPools,
         now_ms: int,
         horizon_ms: float,
         without: frozenset[tuple[str, str]],
@@ -107,9 +108,9 @@ class _Reader:
         self.kinds = JobKinds(state, force, usual, now_ms)
         self.parts = Parts(state, self.kinds, now_ms, horizon_ms)
         self._awaiting = ChildWaits(state, self.kinds, self.parts, now_ms, without)
-        self._moment_ms = max(horizon_ms / MOMENTS, 1.0)
+        self._bucket_ms = max(horizon_ms / TIME_BUCKETS, 1.0)
         self._specs: dict[int, SpecRow] = {}
-        self._aparts: dict[int, Apart] = {}
+        self._constraints: dict[int, Apart] = {}
         self._left_out: set[int] = set()
         # keyed by (spec, constraints, part, time bucket)
         self._waiting: Counter[tuple[int, Apart, int, int]] = Counter()
@@ -122,7 +123,7 @@ class _Reader:
         keyed = tables.job_keys
         matters = bool(tables.limits.keys or tables.breakers.open or keyed.placed)
         self._keyed = keyed.jobs if matters else {}
-        self._turns = tables.turns.by_job
+        self._locks_by_job = tables.turns.by_job
         self._mix = JobMix()
         self.lots: list[JobCohort] = []
         self.due: Counter[str] = Counter()
@@ -144,7 +145,9 @@ class _Reader:
             if self._without and leaves_out(self._without, row.lane)
         }
         self._read_rows([*tables.jobs.all_rows()])
-        edges = sorted({*parts.edges(), *self._turns, *(job_id + 1 for job_id in self._turns)})
+        edges = sorted(
+            {*parts.edges(), *self._locks_by_job, *(job_id + 1 for job_id in self._locks_by_job)}
+        )
         for span in all_spans(self._state):
             if id(span.kind) not in self._left_out:
                 inside = edges[bisect_right(edges, span.at) : bisect_left(edges, span.end)]
@@ -154,30 +157,30 @@ class _Reader:
     # -- jobs ------------------------------------------------------------------------------------
 
     def _apart(self, job_id: int, row: KeyRow | None) -> Apart:
-        turn = self._turns.get(job_id)
+        turn = self._locks_by_job.get(job_id)
         if turn is None:
             if row is None:
                 return PLAIN
-            if id(row) not in self._aparts:  # jobs with the same keys share a row
-                self._aparts[id(row)] = self.kinds.relevant(row.asks), row.wants, ()
-            return self._aparts[id(row)]
+            if id(row) not in self._constraints:  # jobs with the same keys share a row
+                self._constraints[id(row)] = self.kinds.relevant(row.asks), row.wants, ()
+            return self._constraints[id(row)]
         asks = self.kinds.relevant(row.asks) if row is not None else ()
         return asks, row.wants if row is not None else None, turn.locks
 
     def _read_rows(self, jobs: list[Job]) -> None:
         """Counts jobs that have rows. There may be millions, so ordinary jobs are counted in
         bulk."""
-        special = [self._keyed, self._turns, self.parts.of_job]
+        special = [self._keyed, self._locks_by_job, self.parts.of_job]
         if any(special) or self.parts.has_ranges:
-            keyed, turns, find = self._keyed, self._turns, self.parts.find
+            keyed, locks_by_job, find = self._keyed, self._locks_by_job, self.parts.find
             plain = list[Job]()
             for job in jobs:
-                if job.id in keyed or job.id in turns or find(job.id) >= 0:
+                if job.id in keyed or job.id in locks_by_job or find(job.id) >= 0:
                     self._read_job(job)
                 else:
                     plain.append(job)
             jobs = plain
-        running, moment_ms = lifecycle.RUNNING, self._moment_ms
+        running, bucket_ms = lifecycle.RUNNING, self._bucket_ms
         self._running += [(job, PLAIN) for job in jobs if job.state == running]
         self._specs.update({id(job.kind): job.kind for job in jobs})
         now_ms = self._now_ms
@@ -185,7 +188,7 @@ class _Reader:
             [
                 (
                     id(job.kind),
-                    (job.run_at_ms - now_ms) // moment_ms
+                    (job.run_at_ms - now_ms) // bucket_ms
                     or job.run_at_ms > now_ms,  # as in `_wait`
                     job.attempt > 0,
                 )
@@ -193,10 +196,10 @@ class _Reader:
                 if job.state != running and job.run_at_ms != lifecycle.FOR_JOBS_MS
             ]
         )
-        for (spec_id, moment, is_again), count in counts.items():
+        for (spec_id, bucket, is_again), count in counts.items():
             if spec_id not in self._left_out:
-                self._waiting[spec_id, PLAIN, -1, int(moment)] += count
-                self._again[spec_id, int(moment)] += count * is_again
+                self._waiting[spec_id, PLAIN, -1, int(bucket)] += count
+                self._again[spec_id, int(bucket)] += count * is_again
 
     def _read_job(self, job: Job) -> None:
         if job.id in self._awaiting.waiting:
@@ -226,8 +229,8 @@ class _Reader:
         self._specs[id(spec)] = spec
         # A job that is due in a few seconds goes into the next bucket, because it is not waiting
         # yet.
-        moment = int((due_ms - self._now_ms) // self._moment_ms or due_ms > self._now_ms)
-        self._waiting[id(spec), apart, part, moment] += jobs
+        bucket = int((due_ms - self._now_ms) // self._bucket_ms or due_ms > self._now_ms)
+        self._waiting[id(spec), apart, part, bucket] += jobs
 
     def _join(self) -> None:
         """Replaces rare keys and locks with their groups in all counts."""
@@ -236,23 +239,23 @@ class _Reader:
             asked[apart] += jobs
         if joined := self.kinds.join(asked):
             waiting, self._waiting = self._waiting, Counter()
-            for (spec_id, apart, part, moment), jobs in waiting.items():
-                self._waiting[spec_id, joined[apart], part, moment] += jobs
+            for (spec_id, apart, part, bucket), jobs in waiting.items():
+                self._waiting[spec_id, joined[apart], part, bucket] += jobs
             self._running = [(job, joined[apart]) for job, apart in self._running]
 
     def count(self) -> list[Running]:
         """Converts the counted jobs into simulation input by kind, and returns the running jobs."""
         self._join()
-        for (spec_id, apart, part, moment), jobs in self._waiting.items():
+        for (spec_id, apart, part, bucket), jobs in self._waiting.items():
             spec = self._specs[spec_id]
             kind = self.kinds.of(*spec.lane, spec.spec.priority, apart)
-            due_ms = moment * self._moment_ms
-            new = jobs - (self._again[spec_id, moment] if apart == PLAIN and part < 0 else 0)
+            due_ms = bucket * self._bucket_ms
+            new = jobs - (self._again[spec_id, bucket] if apart == PLAIN and part < 0 else 0)
             self._see_new(spec.lane, kind, new, due_ms)
             if part >= 0:
                 self.parts.all[part].jobs += jobs
             self.lots.append(JobCohort(kind, jobs, due_ms, part))
-            if moment > 0:
+            if bucket > 0:
                 self._come(spec.lane, due_ms, jobs)
                 later = self.later.setdefault(spec.lane[0], {})
                 later[due_ms] = later.get(due_ms, 0) + jobs
@@ -293,7 +296,7 @@ class _Reader:
         runs_ms, ran_ms = self.kinds.all[kind].runs_ms, self._now_ms - job.started_ms
         longer = [each for each in runs_ms if each > ran_ms]
         # A job that has outlasted all known run times is assumed to end soon.
-        left_ms = longer[job.id % len(longer)] - ran_ms if longer else self._moment_ms
+        left_ms = longer[job.id % len(longer)] - ran_ms if longer else self._bucket_ms
         left_ms = min(left_ms, job.kind.spec.timeout_ms)
         return Running(kind, pool, left_ms, 1, self._part(job), max(ran_ms, 0.0))
 
@@ -315,7 +318,7 @@ class _Reader:
                     self._come((spec.queue, spec.task), part.due_ms, jobs)
         for kind, first_ms, every_ms in self.parts.more:
             spec, at_ms = self.kinds.all[kind], first_ms
-            step_ms = max(every_ms, self._moment_ms)
+            step_ms = max(every_ms, self._bucket_ms)
             while at_ms < self._horizon_ms:
                 jobs = max(round(step_ms / every_ms), 1)
                 self.lots.append(JobCohort(kind, jobs, at_ms))
@@ -365,7 +368,7 @@ class _Reader:
 def build_input(
     state: State,
     usual: RunStatistics,
-    force: Workforce,
+    force: ForecastPools,
     now_ms: int,
     horizon_ms: float,
     without: frozenset[tuple[str, str]],
@@ -386,5 +389,5 @@ def build_input(
     unlike = dict(usual.arrivals.unusual_queues()) if knows_day else {}
     return ForecastInput(
         outlook, parts.named, knows_day, unlike, kinds.unknown, reader.later, parts.is_cut,
-        set() if knows_day else reader.steady(), force.doubts_ms, kinds.few, reader.due,
+        set() if knows_day else reader.steady(), force.doubts_ms, kinds.small_samples, reader.due,
     )  # fmt: skip

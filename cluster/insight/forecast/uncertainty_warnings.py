@@ -35,11 +35,11 @@ class Uncertainties:
             for queue, task, due_ms in _due(forecast_input, unknown):
                 self._add(queue, NO_RUN_TIME.format(task=task), due_ms)
         self._runs = forecast_input.few
-        self._few_ms: dict[str, dict[str, float]] = {}
+        self._small_sample_ms: dict[str, dict[str, float]] = {}
         for queue, task, due_ms in (
             _due(forecast_input, forecast_input.few) if forecast_input.few else ()
         ):
-            firsts = self._few_ms.setdefault(queue, {})
+            firsts = self._small_sample_ms.setdefault(queue, {})
             firsts[task] = min(due_ms, firsts.get(task, due_ms))
 
     def _add(self, queue: str, text: str, from_ms: float) -> None:
@@ -56,13 +56,13 @@ class Uncertainties:
         }
         return sorted(found)
 
-    def few_before(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
+    def small_sample_warnings(self, end_ms: float | None, queues: Iterable[str]) -> list[str]:
         """Returns a warning that names the tasks with too few runs that affect a finish at
         `end_ms`."""
         found = {
             (self._runs[queue, task], task)
             for queue in queues
-            for task, first_ms in self._few_ms.get(queue, {}).items()
+            for task, first_ms in self._small_sample_ms.get(queue, {}).items()
             if end_ms is None or first_ms <= end_ms
         }
         named = [

@@ -64,7 +64,7 @@ class WorkerGroup(NamedTuple):
         return min(fitting, default=0) * max(len(self.rows), 1)
 
 
-class Workforce:
+class ForecastPools:
     """The pools of non-draining workers. Pools in `wanted` are resized, and the others follow their
     daily pattern. `doubts_ms` has the time from which a pool's size is unknown."""
 
@@ -93,18 +93,18 @@ class Workforce:
                     names.get(labelled.pool(pool), ""), spec.queues, spec.tasks, labels, []
                 )
             found[key].rows.append(row)
-        self.crews = [*found.values()]
+        self.groups = [*found.values()]
         self.of_worker = {
-            row.id: place for place, group in enumerate(self.crews) for row in group.rows
+            row.id: place for place, group in enumerate(self.groups) for row in group.rows
         }
         factors = self._factors(wanted)
-        self.crews += [] if wanted else _gone(state, {group.queues for group in self.crews})
+        self.groups += [] if wanted else _gone(state, {group.queues for group in self.groups})
         present = Counter[Queues]()
-        for group in self.crews:
+        for group in self.groups:
             present[group.queues] += len(group.rows)
         self.doubts_ms: dict[int, float] = {}
         self.pools: list[Pool] = []
-        for place, group in enumerate(self.crews):
+        for place, group in enumerate(self.groups):
             slots, workers = sum(row.spec.slots for row in group.rows), len(group.rows)
             if place in factors:
                 slots, workers = round(slots * factors[place]), round(workers * factors[place])
@@ -121,12 +121,12 @@ class Workforce:
     def _factors(self, wanted: Sequence[RequestedSize]) -> dict[int, float]:
         """Returns the scale factor for each resized group of workers, by index."""
         factors: dict[int, float] = {}
-        named = [place for place, group in enumerate(self.crews) if group.name]
+        named = [place for place, group in enumerate(self.groups) if group.name]
         for pool, workers in sorted(wanted):
-            places = [place for place in named if pool in ("", self.crews[place].name)]
-            there = sum(len(self.crews[place].rows) for place in places)
+            places = [place for place in named if pool in ("", self.groups[place].name)]
+            there = sum(len(self.groups[place].rows) for place in places)
             if not there:
-                known = ", ".join(sorted({self.crews[place].name for place in named})[:NAMED_MAX])
+                known = ", ".join(sorted({self.groups[place].name for place in named})[:NAMED_MAX])
                 if not known:
                     raise UnknownPoolError(
                         "the forecast cannot be made, because no worker is there to model "
@@ -142,10 +142,10 @@ class Workforce:
         """Returns the indexes of the pools that accept such jobs, most specialised first."""
         found = [
             n
-            for n, group in enumerate(self.crews)
+            for n, group in enumerate(self.groups)
             if (group.rows or self.pools[n].changes) and group.takes(queue, task, wants)
         ]
-        groups = self.crews
+        groups = self.groups
         found.sort(key=lambda n: ("*" in groups[n].queues, len(groups[n].queues)))
         return found
 

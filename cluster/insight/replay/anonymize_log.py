@@ -79,8 +79,8 @@ class Masks:
     ones."""
 
     def __init__(self, tenants: Iterable[str] = ()) -> None:
-        """`tenants` must be known before any name with their prefix, such as a queue's, is
-        masked."""
+        """Sets up masking. `tenants` must be known before any name with their prefix, such as a
+        queue's, is masked."""
         self.tenants = set(tenants)
         self.version_of: Callable[[int, int], int] = lambda job_id, version: version
         self._key = secrets.token_bytes(32)

@@ -24,7 +24,7 @@ EXAMPLES = (
     "oldest(mail) > 5m, waiting(mail) > 1000, running(mail) < 5, failed(send) > 50, "
     "workers(mail) < 3, concurrency(mail) < 50, paused(mail), schedule(nightly) is deleted"
 )
-WHOLE = re.compile(r"\s*(\w+)\s*\(\s*(.*?)\s*\)\s*(?:(>=|<=|>|<|=|\bis\b)\s*(.+?)\s*)?")
+CONDITION = re.compile(r"\s*(\w+)\s*\(\s*(.*?)\s*\)\s*(?:(>=|<=|>|<|=|\bis\b)\s*(.+?)\s*)?")
 COMPARED: dict[str, Callable[[float, float], bool]] = {
     ">": lambda found, limit: found > limit,
     "<": lambda found, limit: found < limit,
@@ -52,7 +52,7 @@ class NamedResource(NamedTuple):
         return f"{self.kind} {self.name}"
 
     def has(self, spec: JobSpec) -> bool:
-        """Whether jobs with this spec belong to this queue or task."""
+        """Returns whether jobs with this spec belong to this queue or task."""
         return self.name == (spec.queue if self.kind == "queue" else spec.name)
 
 
@@ -80,7 +80,7 @@ class Condition(Protocol):
 
 def parse_condition(text: str) -> Condition:
     """Parses a condition. Raises ConditionError if it is invalid."""
-    found = WHOLE.fullmatch(text)
+    found = CONDITION.fullmatch(text)
     if found is None or not found[2]:
         raise ConditionError(
             f"--until {text!r} is not a valid condition; write one like {EXAMPLES}"

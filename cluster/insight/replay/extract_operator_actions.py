@@ -57,7 +57,8 @@ class OperatorAction(Struct, frozen=True):
     deed: UndoEntry | None = None
 
     def concerns(self, thing: NamedResource) -> bool:
-        """Whether the action affects `thing`, directly or through a wildcard such as all queues."""
+        """Returns whether the action affects `thing`, directly or through a wildcard such as all
+        queues."""
         return thing in self.things or NamedResource(thing.kind, EVERY) in self.things
 
     @property
@@ -123,8 +124,8 @@ class ActionCollector:
             return _PendingCommand(inner, is_signed, "", None, frozenset())
         target, before = AUDITED[type(inner)][1](self._state, inner)
         things = frozenset(_touched(self._state, inner))
-        deed = self._state.tables.undo_log.entries.get(getattr(inner, "undo_id", 0))
-        return _PendingCommand(inner, is_signed, target, _plain(before), things, deed)
+        undo_entry = self._state.tables.undo_log.entries.get(getattr(inner, "undo_id", 0))
+        return _PendingCommand(inner, is_signed, target, _plain(before), things, undo_entry)
 
     def take(self, step: Step) -> list[OperatorAction]:
         """Records and returns the actions of the entry that was just applied."""
@@ -141,8 +142,8 @@ class ActionCollector:
             is_part = self._is_part(one.command)
             if one.is_signed or is_part or not one.target:
                 continue
-            action, look = AUDITED[type(one.command)]
-            after = _plain(look(state, one.command)[1])
+            action, audit_view = AUDITED[type(one.command)]
+            after = _plain(audit_view(state, one.command)[1])
             if one.before == after and after is not None:
                 continue  # it was refused, or changed nothing
             is_lost = isinstance(one.command, RemoveWorker) and one.command.lost
@@ -154,8 +155,8 @@ class ActionCollector:
         return acts
 
     def _is_new_release(self, spec: WorkerSpec) -> bool:
-        """Whether a worker's tasks or release differ from the previous worker's for the same
-        queues. A rolling restart is thus reported once."""
+        """Returns whether a worker's tasks or release differ from the previous worker's for the
+        same queues. A rolling restart is thus reported once."""
         last = self._offers.get(spec.queues)
         return last is None or (last.tasks, last.labels.get(RELEASE)) != (
             spec.tasks,
@@ -176,7 +177,8 @@ class ActionCollector:
         return OperatorAction(index, now_ms, CLUSTER, CAME, target, None, shown, frozenset(things))
 
     def _is_part(self, command: Any) -> bool:
-        """Whether the command continues a bulk request. Only the first command names its author."""
+        """Returns whether the command continues a bulk request. Only the first command names its
+        author."""
         request = (type(command), getattr(command, "undo_id", 0))
         is_known = request in self._parted
         if request[1]:
@@ -244,9 +246,9 @@ def _of_trail(entry: Entry, index: int, seen: Iterable[_PendingCommand]) -> Oper
     before, after = msgspec.json.decode(entry.before), msgspec.json.decode(entry.after)
     own = [one for one in seen if one.target == entry.target]
     things = _named(entry.target).union(_shown(before), _shown(after), *(one.things for one in own))
-    deed = own[0].deed if own else None
+    undo_entry = own[0].deed if own else None
     return OperatorAction(
-        index, entry.at_ms, entry.by, entry.action, entry.target, before, after, things, deed
+        index, entry.at_ms, entry.by, entry.action, entry.target, before, after, things, undo_entry
     )
 
 
@@ -299,7 +301,7 @@ def _restored(state: State, command: Undo) -> Iterator[NamedResource]:
         yield NamedResource("schedule", schedule.id)
         specs = [schedule.spec]
     else:
-        letters = islice(page.former().jobs(), JOBS_SCANNED_MAX)
+        letters = islice(page.before_image().jobs(), JOBS_SCANNED_MAX)
         specs = [letter.job.kind.spec for letter in letters]
     for spec in specs:
         yield NamedResource("queue", spec.queue)

@@ -192,7 +192,7 @@ def _write(
     since_ms = max(state.now_ms, start.at_ms)
     last = start.index
 
-    def look(step: Step) -> None:
+    def observe(step: Step) -> None:
         nonlocal since_ms
         if not copy.begun and step.batch.now_ms >= wanted.from_ms:
             since_ms = state.now_ms or step.batch.now_ms
@@ -200,7 +200,7 @@ def _write(
         if copy.begun:
             copy.observe(step.batch)
 
-    for step in replay(record, start, state, look):
+    for step in replay(record, start, state, observe):
         if step.batch.now_ms > wanted.to_ms:
             break
         last = step.index
@@ -231,8 +231,8 @@ def _write_state(
             created_ms=at_ms, jobs=len(state.tables.jobs), dead_letters=len(state.tables.dead),
             schedules=len(state.tables.schedules), has_history=False, parts={STATE: measure(file)},
         )  # fmt: skip
-        with (folder / f"full-{index:020d}-{at_ms:014d}.tar").open("wb") as whole:
-            whole.writelines(stream(manifest, {STATE: file}))
+        with (folder / f"full-{index:020d}-{at_ms:014d}.tar").open("wb") as tar_file:
+            tar_file.writelines(stream(manifest, {STATE: file}))
     path.unlink()
 
 

@@ -147,7 +147,7 @@ def _of_node(root: Path) -> RecordedLog:
         StartingState(one.index, _read(one, snapshot.header_in).now_ms, *_readers(one))
         for one in found.snapshots
     ]
-    if found.is_whole:
+    if found.is_complete:
         first = next((entry for _, _, entry in entries(FIRST_INDEX)), None)
         at_ms = 0 if first is None else stamp_ms(first)
         starts.insert(0, StartingState(FIRST_INDEX, at_ms, State, lambda: 0))

@@ -113,19 +113,19 @@ def rehearse(record: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalRe
     marks = _DigestComparison(
         [*(each for each in reported if each.index >= start.index), *snapshots], result
     )
-    whole = _SnapshotComparison(later, result)
+    comparison = _SnapshotComparison(later, result)
     bugs: list[str] = []
     Strictness.report = lambda bug: bugs.append(f"{type(bug).__name__}: {bug}")
 
     def observe(step: Step) -> None:
         if not result.differs:
             marks.pass_by(step.index, state.digest)
-        whole.pass_by(step.index, state)
+        comparison.pass_by(step.index, state)
 
     reached = start.index
     for step in replay(record._replace(is_strict=False), start, state, observe):
         reached = step.index
-        if whole.found or bugs or (result.differs and not whole.is_left):
+        if comparison.found or bugs or (result.differs and not comparison.is_left):
             break
         if result.differs:  # continue to the next snapshot
             continue
@@ -138,13 +138,13 @@ def rehearse(record: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalRe
             result.commands = _commands(step)
     else:
         marks.pass_by(float("inf"), state.digest)
-        whole.pass_by(float("inf"), state)
+        comparison.pass_by(float("inf"), state)
         known = [*(mark.index for mark in reported), *(each.index for each in later)]
         result.is_short = max(known, default=0) > reached
     result.bugs = bugs[:1]
     result.level, result.at_ms = state.level, state.now_ms
-    if whole.found:
-        result.fields = _fields(record, start, result, whole.found)
+    if comparison.found:
+        result.fields = _fields(record, start, result, comparison.found)
     return result
 
 
@@ -197,20 +197,20 @@ class Origin(NamedTuple):
 
 
 class _ObservedCommands(list[Any]):
-    """An entry's commands. Iterating calls `look` with each command's name after it has been
+    """An entry's commands. Iterating calls `observe` with each command's name after it has been
     applied."""
 
     def __init__(self, commands: Iterable[Any], observe: Callable[[str], None]) -> None:
         super().__init__(commands)
-        self._look = observe
+        self._observe = observe
 
     def __iter__(self) -> Iterator[Any]:
         applied = TIMER
         for command in super().__iter__():
-            self._look(applied)
+            self._observe(applied)
             yield command
             applied = name_of(command)
-        self._look(applied)
+        self._observe(applied)
 
 
 def name_of(command: object) -> str:

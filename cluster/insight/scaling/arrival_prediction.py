@@ -43,7 +43,8 @@ def expected_jobs(arrivals: Counter[int], step: int) -> float:
         return arrivals[step - days_ago * DAY]
 
     def around(days_ago: int) -> int:
-        """A peak may be ten minutes early or late and still be the same peak."""
+        """Returns the most arrivals around this step on an earlier day. A peak may be ten minutes
+        early or late and still be the same peak."""
         return max(arrivals[step - days_ago * DAY + shift] for shift in (-1, 0, 1))
 
     daily: float = min(at(1), around(2))

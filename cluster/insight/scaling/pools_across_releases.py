@@ -93,8 +93,8 @@ class LabelledPools:
         return current
 
     def pool(self, key: PoolKey) -> PoolKey:
-        """The key of the whole pool, for a key that was added. A key without a label is returned as
-        it is."""
+        """Returns the key of the whole pool, for a key that was added. A key without a label is
+        returned as it is."""
         if not key[0]:
             return key
         owner = self._owners[key]
@@ -103,6 +103,7 @@ class LabelledPools:
         return self._pools[owner]
 
     def owner(self, key: PoolKey) -> Owner:
-        """Equal for all workers of one labelled pool."""
+        """Returns the pool's label and tenants, which are equal for all workers of one labelled
+        pool."""
         parts = (queue.partition(".") for queue in key[1])
         return key[0], frozenset(name for name, dot, _ in parts if dot and name in self._tenants)

@@ -110,7 +110,8 @@ class Scaling:
         target_s: float,
         history: History | None = None,
     ) -> None:
-        """With `history`, the needs include the jobs that usually arrive at this time."""
+        """Sets up the service. With `history`, the needs include the jobs that usually arrive at
+        this time."""
         self._history = history
         self._patterns: Patterns | None = None  # created on first use
         self._raft = raft
@@ -131,7 +132,7 @@ class Scaling:
     def _on_workers(self, effects: Effects, _index: int) -> None:
         self._changes += 1
 
-    async def look(self, target_s: float = 0, *, misses_one: bool = False) -> Needs:
+    async def recommend(self, target_s: float = 0, *, misses_one: bool = False) -> Needs:
         """Returns what each pool needs so that no job waits longer than `target_s` (0 means the
         configured target). With `misses_one`, bypasses the cache if workers have changed."""
         target_s = target_s or self._target_s
@@ -225,8 +226,8 @@ class Scaling:
     async def _labelled(
         self, pool: PoolKey, rows: list[WorkerRow], slices: Slices
     ) -> list[WorkerRow]:
-        """The workers of a labelled pool. The caller's key was checked against the pool's queues,
-        so a worker that has just come with other queues is left out."""
+        """Returns the workers of a labelled pool. The caller's key was checked against the pool's
+        queues, so a worker that has just come with other queues is left out."""
         labelled, queues, found = LabelledPools(self._raft.state), set(pool[1]), list[WorkerRow]()
         owner = labelled.owner(pool)
         for row in rows:
@@ -243,7 +244,7 @@ class Scaling:
         if not self._raft.is_leader:
             return lambda: ()
         if self._refresh is None or self._refresh.done():
-            self._refresh = asyncio.create_task(self.look())
+            self._refresh = asyncio.create_task(self.recommend())
         cached = self._cache.get(self._target_s)
         return lambda: _metrics(cached.found) if cached is not None else ()
 

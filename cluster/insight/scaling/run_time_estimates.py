@@ -90,11 +90,11 @@ class RunTimes:
         """Reloads the history's totals if they are stale. Waits only for the first load, and only
         briefly."""
         is_first = not self._due_ms
-        reading = self.look()
+        reading = self.reload_if_due()
         if is_first and reading is not None:
             await asyncio.wait([reading], timeout=FIRST_WAIT_S)
 
-    def look(self) -> asyncio.Task[None] | None:
+    def reload_if_due(self) -> asyncio.Task[None] | None:
         """Starts a background reload if one is due, and returns its task."""
         if self._reading is None and self._clock.monotonic_ms() >= self._due_ms:
             self._reading = asyncio.create_task(self._read_all())

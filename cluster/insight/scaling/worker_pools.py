@@ -82,7 +82,7 @@ class WorkerPools:
         return self._newcomer(kind)
 
     def known_taker(self, kind: Kind) -> Offer | None:
-        """Like `taker`, but only considers pools whose workers have offered the task."""
+        """Does what `taker` does, but only considers pools whose workers have offered the task."""
         for offers in (self._offers, self._past):
             for offer in offers.get(kind.name, ()):
                 if offer.takes(kind.queue, kind.wants):

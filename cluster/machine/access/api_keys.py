@@ -105,7 +105,8 @@ class Keys(Rows[str, Key]):
 
     section = "keys"
     row = Key
-    moments = ("created_ms",)  # An expiry is a calendar date, so a clock setback leaves it alone.
+    # An expiry is a calendar date, so a clock setback leaves it alone.
+    timestamp_fields = ("created_ms",)
 
     def __init__(self) -> None:
         super().__init__()
@@ -151,7 +152,7 @@ class Keys(Rows[str, Key]):
             self.drop(row.id)
 
     def is_last_admin(self, key_id: str) -> bool:
-        """Whether this is the only cluster-wide admin key that does not expire."""
+        """Return whether this is the only cluster-wide admin key that does not expire."""
         lasting = [row.id for row in self._rows.values() if row.is_lasting_admin]
         return lasting == [key_id]
 

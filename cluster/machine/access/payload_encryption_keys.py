@@ -54,7 +54,7 @@ class PayloadKeys(Rows[str, PayloadKey]):
 
     section = "payload_keys"
     row = PayloadKey
-    moments = ("made_ms",)
+    timestamp_fields = ("made_ms",)
 
     def find(self, tenant: str) -> PayloadKey | None:
         return self._rows.get(tenant)

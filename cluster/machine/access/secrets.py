@@ -90,7 +90,7 @@ class SecretBindings(NamedRows[Binding]):
     section = "secret_bindings"
     row = Binding
     rows_max = Secrets.rows_max
-    moments = ()
+    timestamp_fields = ()
 
 
 @reduces(SetSecret)
@@ -129,7 +129,7 @@ def _unbind(state: State, name: str) -> None:
 
 
 def tasks_of(state: State, name: str) -> tuple[str, ...] | None:
-    """The tasks to which the secret is bound, or None if every task may use it."""
+    """Return the tasks to which the secret is bound, or None if every task may use it."""
     binding = state.tables[SecretBindings].find(name)
     return None if binding is None else binding.tasks
 

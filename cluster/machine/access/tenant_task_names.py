@@ -25,7 +25,7 @@ def own_task(lane: tuple[str, str]) -> str:
 
 
 def task_owner(task: str) -> str:
-    """The tenant in a name that `named` has made, or "" for a plain task name."""
+    """Return the tenant in a name that `named` has made, or "" for a plain task name."""
     tenant, separator, _ = task.partition(OF_TENANT)
     return tenant if separator else ""
 

@@ -66,7 +66,7 @@ class Channels(NamedRows[Channel]):
     section = "channels"
     row = Channel
     rows_max, rows_share = 1_000, 50
-    moments = ("changed_ms", "tried_ms", "broken_ms")
+    timestamp_fields = ("changed_ms", "tried_ms", "broken_ms")
 
 
 @reduces(SetChannel)

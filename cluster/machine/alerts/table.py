@@ -169,7 +169,7 @@ class Alerts(NamedRows[Alert]):
     section = "alerts"
     row = Alert
     rows_max, rows_share = 1_000, 50
-    moments = ("changed_ms", "succeeded_ms")
+    timestamp_fields = ("changed_ms", "succeeded_ms")
 
 
 class Escalations(Rows[str, Escalation]):
@@ -193,7 +193,7 @@ class IncidentResponses(Rows[int, IncidentResponse]):
 
     section = "incident_responses"
     row = IncidentResponse
-    moments = ("acknowledged_ms", "escalated_ms")
+    timestamp_fields = ("acknowledged_ms", "escalated_ms")
 
     def of(self, incident_id: int) -> IncidentResponse:
         """Return the incident's row, or an empty row if nothing has happened yet."""
@@ -211,7 +211,7 @@ class Incidents(Rows[int, Incident]):
 
     section = "incidents"
     row = Incident
-    moments = ("began_ms", "fired_ms", "told_ms", "over_ms")
+    timestamp_fields = ("began_ms", "fired_ms", "told_ms", "over_ms")
 
     def __init__(self) -> None:
         super().__init__()

@@ -34,7 +34,7 @@ class NamedRows(Rows[str, Row]):
 
     rows_max: ClassVar[int]
     rows_share: ClassVar[int] = 500
-    moments: ClassVar[tuple[str, ...]] = ("changed_ms",)
+    timestamp_fields: ClassVar[tuple[str, ...]] = ("changed_ms",)
 
     def __init__(self) -> None:
         super().__init__()

@@ -99,12 +99,12 @@ AnyTable: TypeAlias = Table | RecordTable
 
 
 class Rows(ABC, Generic[K, Row]):
-    """A base class for tables with one row per key, in insertion order. `moments` names the fields
-    with timestamps of past events, which `set_back` corrects."""
+    """A base class for tables with one row per key, in insertion order. `timestamp_fields` names
+    the fields with timestamps of past events, which `set_back` corrects."""
 
     section: ClassVar[str]
     row: ClassVar[type[Struct]]
-    moments: ClassVar[tuple[str, ...]] = ()
+    timestamp_fields: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self) -> None:
         self._rows: dict[K, Row] = {}
@@ -125,7 +125,7 @@ class Rows(ABC, Generic[K, Row]):
 
     def set_back(self, shift: Shift) -> None:
         for row in [*self._rows.values()]:
-            times = {each: at_ms for each in self.moments if (at_ms := getattr(row, each))}
+            times = {each: at_ms for each in self.timestamp_fields if (at_ms := getattr(row, each))}
             if times:
                 self.put(replace(row, **{each: shift.past(at_ms) for each, at_ms in times.items()}))
 

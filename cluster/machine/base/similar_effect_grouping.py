@@ -9,7 +9,7 @@ from typing import Any, Generic, Protocol, SupportsIndex, TypeVar, overload
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-FEW = 16
+SHORT_LIST_MAX = 16
 NO_RUNS: list[tuple[int, int]] = []
 ALL_MADE: dict[int, Any] = {}
 
@@ -26,13 +26,13 @@ class LazyRun(Protocol[T_co]):
 class RunList(list[T], Generic[T]):
     """A list in which `runs` marks stretches of similar entries by start index and length.
 
-    The runs in `unmade` are lazy. Their first entry fills all their positions until the list is
+    The runs in `lazy_runs` are lazy. Their first entry fills all their positions until the list is
     indexed or iterated, which materialises them.
     """
 
     # Most instances have no runs, so they share these empty defaults.
     runs: list[tuple[int, int]] = NO_RUNS
-    unmade: dict[int, LazyRun[T]] = ALL_MADE  # by start index
+    lazy_runs: dict[int, LazyRun[T]] = ALL_MADE  # by start index
 
     @staticmethod
     def similarity_key(fact: Any) -> object:
@@ -46,9 +46,9 @@ class RunList(list[T], Generic[T]):
 
     def add_lazy_run(self, first: T, count: int, together: LazyRun[T]) -> None:
         self.note_run(len(self), count)
-        if self.unmade is ALL_MADE:
-            self.unmade = {}
-        self.unmade[len(self)] = together
+        if self.lazy_runs is ALL_MADE:
+            self.lazy_runs = {}
+        self.lazy_runs[len(self)] = together
         self += repeat(first, count)
 
     def note_run(self, start: int, count: int) -> None:
@@ -68,10 +68,10 @@ class RunList(list[T], Generic[T]):
         if at < len(self):
             yield super().__getitem__(slice(at, len(self))), 1
 
-    def pieces(self, at: int = 0) -> Iterator[tuple[list[T], LazyRun[T] | None]]:
+    def segments(self, at: int = 0) -> Iterator[tuple[list[T], LazyRun[T] | None]]:
         """Yield the list from index `at` on without materialising it: `(entries, None)` for
         ordinary entries, and `([], run)` for a lazy run."""
-        for start, together in self.unmade.items():
+        for start, together in self.lazy_runs.items():
             if start < at:
                 continue
             yield super().__getitem__(slice(at, start)), None
@@ -81,17 +81,17 @@ class RunList(list[T], Generic[T]):
 
     def lazy_ids_at(self, place: int) -> Sequence[int]:
         """Return the job ids of the lazy run that starts at this index, or nothing if none does."""
-        together = self.unmade.get(place)
+        together = self.lazy_runs.get(place)
         return () if together is None else together.ids
 
     def like_last(self) -> T:
         """Return the last entry, or the stand-in for it if it is lazy."""
         return super().__getitem__(-1)
 
-    def alike(self) -> Iterator[tuple[T, int]]:
+    def similar_runs(self) -> Iterator[tuple[T, int]]:
         """Yield the first entry and the length of each run of similar entries. A short list is
         returned entry by entry, which is cheaper than comparing."""
-        if not self.runs and len(self) <= FEW:
+        if not self.runs and len(self) <= SHORT_LIST_MAX:
             return zip(super().__iter__(), repeat(1))
         return self._merged()
 
@@ -103,13 +103,13 @@ class RunList(list[T], Generic[T]):
 
     def _materialise(self) -> None:
         """Materialise all lazy runs. Two threads may safely do this at the same time."""
-        for start, together in self.unmade.items():
+        for start, together in self.lazy_runs.items():
             made = together.each()
             super().__setitem__(slice(start, start + len(made)), made)
-        self.unmade = ALL_MADE
+        self.lazy_runs = ALL_MADE
 
     def __iter__(self) -> Iterator[T]:
-        if self.unmade:
+        if self.lazy_runs:
             self._materialise()
         return super().__iter__()
 
@@ -118,6 +118,6 @@ class RunList(list[T], Generic[T]):
     @overload
     def __getitem__(self, place: slice) -> list[T]: ...
     def __getitem__(self, place: Any) -> Any:
-        if self.unmade:
+        if self.lazy_runs:
             self._materialise()
         return super().__getitem__(place)

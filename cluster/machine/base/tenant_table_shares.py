@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 
 def prefix_owner(name: str) -> str:
-    """The part of a name before its first dot, or "" if it has no dot. That is the tenant that owns
-    the name, provided that such a tenant exists."""
+    """Return the part of a name before its first dot, or "" if it has no dot. That is the tenant
+    that owns the name, provided that such a tenant exists."""
     owner, dot, _ = name.partition(".")
     return owner if dot else ""
 
@@ -45,7 +45,7 @@ class Usage:
             self.by_owner.pop(owner, None)
 
     def has_room(self, state: State, owner: str, amount: int, *, limit: int, share: int) -> bool:
-        """Whether the owner may add this amount: it fits into the common limit, or into the
+        """Return whether the owner may add this amount: it fits into the common limit, or into the
         owner's guaranteed share."""
         if self.total + amount <= limit:
             return True
@@ -66,7 +66,7 @@ class Usage:
 
 
 def full_text(things: str, limit: int, share: int, advice: str = "Delete one first.") -> str:
-    """The message for a request that `Usage.has_room` refuses."""
+    """Return the message for a request that `Usage.has_room` refuses."""
     return (
         f"The cluster holds its limit of {limit:,} {things}, and this tenant has used its "
         f"guaranteed share of {share:,}. Nothing was stored. {advice}"

@@ -41,7 +41,7 @@ from cluster.machine.jobs.links.dependencies_and_callbacks import (
     submit_linked,
 )
 from cluster.machine.jobs.links.job_end_watchers import (
-    HEAR_AT_ONCE,
+    IMMEDIATE_WATCHER_KINDS,
     Watcher,
     on_end,
     on_purge,
@@ -54,7 +54,7 @@ from cluster.machine.tables import Job
 
 AT_ONCE = 100  # jobs created or cancelled before yielding to the event loop
 ENDS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has failed"}
-HEAR_AT_ONCE.add(CALLERS)
+IMMEDIATE_WATCHER_KINDS.add(CALLERS)
 
 
 def call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:

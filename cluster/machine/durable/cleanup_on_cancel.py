@@ -18,7 +18,7 @@ FORCE_AFTER_MS = 30_000
 
 
 def cleans_up(state: State, job_id: int) -> bool:
-    """Whether cancelling this job now would leave it alive for its clean-up."""
+    """Return whether cancelling this job now would leave it alive for its clean-up."""
     row = state.tables.functions.find(job_id)
     if row is None or not row.has_clean_up():
         return False

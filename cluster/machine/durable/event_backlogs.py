@@ -33,7 +33,8 @@ _TOPIC = re.compile(r"[^:0-9]*")
 
 
 def topic_of(name: str, tenant: str) -> str:
-    """The start of a name, up to its first colon or digit: `paid` for `paid:7` and `paid:8`."""
+    """Return the start of a name, up to its first colon or digit: `paid` for `paid:7` and
+    `paid:8`."""
     own = name[len(tenant) + 1 :] if tenant else name
     found = _TOPIC.match(own, 0, TOPIC_CHARACTERS_MAX)
     assert found is not None  # The pattern also matches an empty string.

@@ -59,7 +59,7 @@ def tenant_of(state: State, name: str) -> str:
 
 
 def has_room(state: State, name: str, payload_bytes: int) -> bool:
-    """Whether the event fits without dropping another one."""
+    """Return whether the event fits without dropping another one."""
     size = len(name) + payload_bytes + ROW_BYTES
     return _fits_name(state, name, size) and _fits_tenant(state, tenant_of(state, name), size)
 
@@ -109,7 +109,7 @@ def _must_stay(state: State, row: Backlog, oldest_job: Callable[[], int | None])
 
 
 def is_asked_for(state: State, name: str) -> bool:
-    """Whether a function of the tenant has ever waited for an event of this topic."""
+    """Return whether a function of the tenant has ever waited for an event of this topic."""
     return state.tables[AskedTopics].has(name, tenant_of(state, name))
 
 
@@ -178,7 +178,8 @@ def keep(state: State, event: PastEvent) -> None:
 
 
 def check(state: State, name: str, due_ms: int, effects: Effects) -> None:
-    """Timer: forget the events whose ttl has passed and to which no live job is entitled."""
+    """Forget the events whose ttl has passed and to which no live job is entitled. This is a timer
+    handler."""
     table = state.tables[Backlogs]
     row = table.by_name.get(name)
     if row is None or key_bucket(row.check_ms) != due_ms:
@@ -224,18 +225,22 @@ def note_read(state: State, job_id: int, name: str, number: int) -> None:
 
 
 def report_loss(state: State, function: Function, wait: Wait) -> bool:
-    """Whether the wait must be refused because an event for it was dropped. The refusal stands
-    until somebody retries the job, which accepts the loss."""
+    """Return whether the wait must be refused because an event for it was dropped. The refusal
+    stands until somebody retries the job, which accepts the loss."""
     for name in wait.events:
-        row, heard = state.tables[Backlogs].by_name.get(name), function.heard or {}
-        if row is None or function.job_id >= row.lost_before_job or heard.get(name, 0) >= row.lost:
+        row, positions = state.tables[Backlogs].by_name.get(name), function.heard or {}
+        if (
+            row is None
+            or function.job_id >= row.lost_before_job
+            or positions.get(name, 0) >= row.lost
+        ):
             continue
-        function.heard = heard = dict(heard)
-        if heard.setdefault(LOSS_REPORTED + name, function.restarts) == function.restarts:
+        function.heard = positions = dict(positions)
+        if positions.setdefault(LOSS_REPORTED + name, function.restarts) == function.restarts:
             state.tables.functions.by_job[function.job_id] = function
             return True
-        del heard[LOSS_REPORTED + name]
-        heard[name] = row.lost
+        del positions[LOSS_REPORTED + name]
+        positions[name] = row.lost
     return False
 
 

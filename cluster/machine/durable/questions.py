@@ -99,7 +99,7 @@ class Questions(Rows[int, Question]):
         self.open: SortedDict = SortedDict()  # id -> Question
         self.ended: dict[int, Question] = {}
         self.of_queue: dict[str, SortedList] = {}  # ids of open questions
-        self.to_tell = SortedList()  # (notification time, id)
+        self.to_notify = SortedList()  # (notification time, id)
 
     def __len__(self) -> int:
         return len(self.open) + len(self.ended)
@@ -130,7 +130,7 @@ class Questions(Rows[int, Question]):
         self.open[row.id] = row
         self.of_queue.setdefault(row.queue, SortedList()).add(row.id)
         if row.tell_ms:
-            self.to_tell.add((row.tell_ms, row.id))
+            self.to_notify.add((row.tell_ms, row.id))
 
     def _forget(self, question_id: int) -> None:
         row = self.open.pop(question_id, None)
@@ -141,7 +141,7 @@ class Questions(Rows[int, Question]):
         if not ids:
             del self.of_queue[row.queue]
         if row.tell_ms:
-            self.to_tell.remove((row.tell_ms, row.id))
+            self.to_notify.remove((row.tell_ms, row.id))
 
     def end(self, question_id: int, end: str = OVER, by: str = "", now_ms: int = 0) -> None:
         """Close a question and drop its texts. Do nothing if it has already ended."""
@@ -167,7 +167,7 @@ class Questions(Rows[int, Question]):
     def check(self) -> None:
         rows = list(self.open.values())
         assert not any(row.end for row in rows), "an ended question is listed as open"
-        assert list(self.to_tell) == sorted((r.tell_ms, r.id) for r in rows if r.tell_ms)
+        assert list(self.to_notify) == sorted((r.tell_ms, r.id) for r in rows if r.tell_ms)
         assert sum(map(len, self.of_queue.values())) == len(rows), "the queue index is wrong"
         assert len(self.ended) <= ENDED_MAX, "too many ended questions are remembered"
 
@@ -178,8 +178,8 @@ def questions(state: State) -> Questions:
 
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     row = questions(state).find(command.question_id)
-    told = row and {"job": row.job_id, "queue": row.queue, "end": row.end, "by": row.by}
-    return f"question {command.question_id}", told
+    summary = row and {"job": row.job_id, "queue": row.queue, "end": row.end, "by": row.by}
+    return f"question {command.question_id}", summary
 
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:

@@ -77,11 +77,11 @@ def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
     The function's next wait for such an event takes it over. Events that earlier attempts gave back
     are ignored, because a replay may have taken another path.
     """
-    heard = row.heard or {}
-    noted = {int(key[1:]): by for key, by in heard.items() if key.startswith(UNCLAIMED)}
+    positions = row.heard or {}
+    noted = {int(key[1:]): by for key, by in positions.items() if key.startswith(UNCLAIMED)}
     if not noted:
         return ()
-    row.heard = {key: value for key, value in heard.items() if not key.startswith(UNCLAIMED)}
+    row.heard = {key: value for key, value in positions.items() if not key.startswith(UNCLAIMED)}
     records = (each for n, each in enumerate(row.records, 1) if noted.get(n) == attempt)
     return tuple(
         replace(record, name=json.encode((UNCLAIMED_EVENT, number)), began=0)
@@ -136,16 +136,16 @@ def answer(state: State, command: AnswerQuestion, effects: Effects) -> Result:
 
 
 @reduces(TellQuestion)
-def tell(state: State, command: TellQuestion, effects: Effects) -> Result:
+def notify_question(state: State, command: TellQuestion, effects: Effects) -> Result:
     table = questions(state)
     row = table.find(command.question_id)
     if row is None or row.end or row.told != command.told:
         return Rejected.STALE_VERSION
-    told, message = row.told, row.message
+    notified, message = row.told, row.message
     if command.messages is not None:
         message = create_group(state, command.messages, effects)[-1]
-        told += 1
-    table.put(replace(row, told=told, message=message, tell_ms=command.next_ms))
+        notified += 1
+    table.put(replace(row, told=notified, message=message, tell_ms=command.next_ms))
     return DONE
 
 

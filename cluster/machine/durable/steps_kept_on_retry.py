@@ -36,7 +36,8 @@ UNDONE = 2
 
 
 def has_begun(state: State, job_id: int) -> bool:
-    """Whether the job's function has begun. It then counts as running, also while it sleeps."""
+    """Return whether the job's function has begun. It then counts as running, also while it
+    sleeps."""
     row = state.tables.functions.find(job_id)
     if row is None or state.level < ISOLATION:
         return False
@@ -145,8 +146,8 @@ def _filter_records(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Re
 
 def _rewound_positions(row: Function, kept: Sequence[bool]) -> dict[str, int] | None:
     """Rewind the function's event positions, so that events in dropped records arrive again."""
-    heard = dict(row.heard or {})
+    positions = dict(row.heard or {})
     for each, is_kept in zip(row.records, kept, strict=True):
         if each.event and not is_kept and not each.event.startswith(MAILBOX):
-            heard[each.event] = min(heard.get(each.event, 0), each.heard - 1)
-    return heard or None
+            positions[each.event] = min(positions.get(each.event, 0), each.heard - 1)
+    return positions or None

@@ -21,8 +21,8 @@ STOP_MS = 24 * 3_600_000  # After this time the call is cancelled whatever it do
 
 
 def must_report(state: State, job_id: int) -> bool:
-    """Whether a cancellation of this job has to wait for its worker's report. A second cancellation
-    does not, unless it comes so soon that it may be a repeated request."""
+    """Return whether a cancellation of this job has to wait for its worker's report. A second
+    cancellation does not, unless it comes so soon that it may be a repeated request."""
     job = state.tables.jobs.row(job_id)
     if state.level < ISOLATION or job is None or job.state != lifecycle.RUNNING:
         return False
@@ -34,8 +34,8 @@ def must_report(state: State, job_id: int) -> bool:
 
 
 def may_finish(state: State, job_id: int) -> bool:
-    """Whether this job is a call with an undo that was asked to stop. Its worker must not interrupt
-    it, because work that it has done would then never be undone."""
+    """Return whether this job is a call with an undo that was asked to stop. Its worker must not
+    interrupt it, because work that it has done would then never be undone."""
     job = state.tables.jobs.row(job_id) if len(state.tables.callers) else None
     if state.level < ISOLATION or job is None or job.extra is None or not job.extra.stop_by_ms:
         return False

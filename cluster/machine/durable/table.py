@@ -115,7 +115,7 @@ class Functions:
             self.freed_bytes += size
 
     def has_room(self, row: Function, size: int, level: int) -> bool:
-        """Whether the row may grow by this size at this feature level."""
+        """Return whether the row may grow by this size at this feature level."""
         total = self.size_bytes + size
         if BYTES_MAX >= 2 * total <= LARGE_BYTES_MAX:
             return True  # Every share fits while half of the room is free.
@@ -128,7 +128,7 @@ class Functions:
         )
 
     def was_moved_by(self, job_id: int, attempt: int) -> bool:
-        """Whether this attempt has made any move."""
+        """Return whether this attempt has made any move."""
         row = self.by_job.get(job_id)
         return row is not None and row.attempt == attempt
 
@@ -199,7 +199,8 @@ class Functions:
         return row
 
     def is_woken(self, job_id: int, since_ms: int) -> bool:
-        """Whether something outside this function has ended one of its waits since `since_ms`."""
+        """Return whether something outside this function has ended one of its waits since
+        `since_ms`."""
         row = self.find(job_id)
         for record in reversed(row.records if row is not None else ()):
             if record.at_ms < since_ms:
@@ -209,7 +210,7 @@ class Functions:
         return False
 
     def is_away(self, job_id: int, attempt: int) -> bool:
-        """Whether this attempt has suspended and freed its worker."""
+        """Return whether this attempt has suspended and freed its worker."""
         row = self.by_job.get(job_id)
         return row is not None and row.away == attempt > 0
 
@@ -252,8 +253,8 @@ class Functions:
 
 
 def _fits(row: Function, own: int, total: int, limit: int) -> bool:
-    """Whether the usage is within the tenant's share. The last eighth of the limit is reserved for
-    functions that already have records, because they free space when they finish."""
+    """Return whether the usage is within the tenant's share. The last eighth of the limit is
+    reserved for functions that already have records, because they free space when they finish."""
     return own <= SHARE * ((limit if row.records else limit // 8 * 7) - total)
 
 

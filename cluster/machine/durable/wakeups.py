@@ -29,7 +29,7 @@ def end_wait(
     value: bytes,
     effects: Effects,
     event: str = "",
-    heard: int = 0,
+    event_number: int = 0,
 ) -> None:
     """End a wait with a record. Notify the function's worker if the job is running, or make the job
     due if the function has suspended."""
@@ -39,7 +39,9 @@ def end_wait(
     table.close(row, wait)
     table.add(
         row,
-        Record(wait.name, kind, value, wait.began, state.now_ms, took_ms, attempt, event, heard),
+        Record(
+            wait.name, kind, value, wait.began, state.now_ms, took_ms, attempt, event, event_number
+        ),
     )
     if job is None:
         return
@@ -81,7 +83,8 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
 
 
 def next_event(state: State, row: Function, name: str) -> PastEvent | None:
-    """The first kept event of this name that the function is entitled to and has not received."""
+    """Return the first kept event of this name that the function is entitled to and has not
+    received."""
     number = (row.heard or {}).get(name, 0)
     if state.level < ISOLATION:
         return state.tables[PastEvents].after(name, number, row.job_id)
@@ -97,5 +100,5 @@ def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effect
 
 
 def forget_event(state: State, name: str, due_ms: int, effects: Effects) -> None:
-    """Timer: drop the expired events of this name."""
+    """Drop the expired events of this name. This is a timer handler."""
     state.tables[PastEvents].expire(name, due_ms)

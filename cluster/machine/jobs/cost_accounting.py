@@ -116,12 +116,12 @@ def share_slot(state: State, job: Job, slotless_ms: int) -> None:
         )
 
 
-def pay(state: State, job: Job, *, is_wasted: bool = False, is_told: bool = True) -> None:
-    """Charge a job for an attempt that ends without success. `is_told` says whether the worker
+def pay(state: State, job: Job, *, is_wasted: bool = False, is_reported: bool = True) -> None:
+    """Charge a job for an attempt that ends without success. `is_reported` says whether the worker
     reported the end."""
     rate = state.tables.workers.rates.get(job.worker_id)
     if rate is not None and state.level >= RELAYS:
-        worker = None if is_told else state.tables.workers.get(job.worker_id)
+        worker = None if is_reported else state.tables.workers.get(job.worker_id)
         if (
             worker is not None
             and state.level >= BILLS

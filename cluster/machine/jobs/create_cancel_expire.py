@@ -163,4 +163,4 @@ def end_waiting(state: State, job: Job, error_type: str, message: str, effects: 
     effects.jobs_withdrawn.append(job)
     state.timers.release(job)
     finished = Finished(job, state.now_ms, None, error_type, message)
-    state.bury(job, finished, effects)
+    state.dead_letter(job, finished, effects)

@@ -20,8 +20,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import leave_cache
 from cluster.machine.jobs.links.priority_inheritance import (
-    MOMENT_MS,
     PENDING,
+    SHORT_DELAY_MS,
     raise_priority,
     respec,
     waited_for,
@@ -78,9 +78,10 @@ def repay(state: State, job: Job, payload: bytes, effects: Effects) -> bool:
 
 
 def run_at(state: State, job: Job, run_at_ms: int) -> None:
-    """Set the due time of a pending job that is not ready, to at least `MOMENT_MS` from now."""
+    """Set the due time of a pending job that is not ready, to at least `SHORT_DELAY_MS` from
+    now."""
     state.timers.release(job)
-    job.run_at_ms = max(run_at_ms, state.now_ms + MOMENT_MS)
+    job.run_at_ms = max(run_at_ms, state.now_ms + SHORT_DELAY_MS)
     job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
 
 

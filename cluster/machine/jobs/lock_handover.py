@@ -31,11 +31,11 @@ KEYED_LANES, PLACED_LANES = 8, 64
 
 def start(state: State, job: Job, effects: Effects) -> None:
     """Take the locks of a job that was just assigned."""
-    turns = state.tables.turns
-    row = turns.get(job.id)
+    lock_queues = state.tables.turns
+    row = lock_queues.get(job.id)
     if row is None:
         return
-    turns.leave(job.id)
+    lock_queues.leave(job.id)
     for name, places in row.wants.items():
         take_for_job(state, name, job.id, places)
     at_once(_settle(state, row.wants, effects))
@@ -44,7 +44,7 @@ def start(state: State, job: Job, effects: Effects) -> None:
 def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
     """After a command, release the locks of ended attempts and queue the newly ready jobs for
     theirs."""
-    turns = state.tables.turns
+    lock_queues = state.tables.turns
     changed, state.locks_changed = state.locks_changed, {}
     attempts, state.attempts_ended = state.attempts_ended, []
     stopping = state.tables.stopping.by_job
@@ -52,23 +52,23 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
     if stopping:
         over = [job_id for job_id in over if job_id not in stopping]
     ended = attempts + over
-    if not turns.by_job.keys().isdisjoint(ended):  # skips the loop for jobs without locks
+    if not lock_queues.by_job.keys().isdisjoint(ended):  # skips the loop for jobs without locks
         yield from _give_back_all(state, ended, changed, effects)
         for job_id in ended:
             if job_id not in state.tables.dead and job_id not in state.tables.jobs:
-                turns.forget(job_id)
+                lock_queues.forget(job_id)
     for number, entry in enumerate(single_jobs(effects.jobs_ready[ready_from:]), 1):
         if not number % LINED_UP_AT_ONCE:
             yield
         if entry.state != lifecycle.READY:
             continue
-        row = turns.get(entry.id)
+        row = lock_queues.get(entry.id)
         if row is None:
             continue
         if not row.place:  # it may already be queued if time was set back
             queue, name = entry.kind.lane
             lane = (queue, name + _lane_suffix(state, entry), entry.kind.spec.priority)
-            turns.join(entry.id, lane, state.next_job_id)
+            lock_queues.join(entry.id, lane, state.next_job_id)
             state.next_job_id += 1  # the queue position uses up a job id
         if not _may_start(state, entry.id):
             _park(state, entry, effects)
@@ -82,14 +82,14 @@ def _give_back_all(
     state: State, job_ids: Iterable[int], changed: dict[str, None], effects: Effects
 ) -> Steps[None]:
     """Release the locks of these jobs' ended attempts, and add the lock names to `changed`."""
-    turns = state.tables.turns
+    lock_queues = state.tables.turns
     for number, job_id in enumerate(job_ids, 1):
         if not number % LINED_UP_AT_ONCE:
             yield
-        row = turns.get(job_id)
+        row = lock_queues.get(job_id)
         if row is not None:
             changed |= dict.fromkeys(row.locks)
-            turns.leave(job_id)
+            lock_queues.leave(job_id)
             for name in row.wants:
                 give_back(state, name, job_id, effects)
 
@@ -97,18 +97,18 @@ def _give_back_all(
 def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
     """Move queued jobs whose keys are now known into their separate wait queues, keeping their
     positions. Adds their lock names to `changed`."""
-    turns = state.tables.turns
+    lock_queues = state.tables.turns
     job_ids, state.lanes_changed = state.lanes_changed, ()
     for number, job_id in enumerate(job_ids, 1):
         if not number % LINED_UP_AT_ONCE:
             yield
-        job, row = state.tables.jobs.get(job_id), turns.get(job_id)
+        job, row = state.tables.jobs.get(job_id), lock_queues.get(job_id)
         if job is None or row is None or not row.place:
             continue
         apart, (queue, name, priority) = _lane_suffix(state, job), row.lane
         if apart and APART not in name:
-            turns.leave(job_id)
-            turns.join(job_id, (queue, name + apart, priority), row.place)
+            lock_queues.leave(job_id)
+            lock_queues.join(job_id, (queue, name + apart, priority), row.place)
             changed |= dict.fromkeys(row.locks)
             if job.state == lifecycle.READY and not _may_start(state, job_id):
                 _park(state, job, effects)
@@ -131,9 +131,9 @@ def _lane_suffix(state: State, job: Job) -> str:
 def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
     """For the first job of each wait queue of these locks, make it ready if it may start, or park
     it."""
-    turns, left, seen = state.tables.turns, deque(names), 0
+    lock_queues, left, seen = state.tables.turns, deque(names), 0
     while left:
-        for job_id in turns.firsts(left.popleft()):
+        for job_id in lock_queues.firsts(left.popleft()):
             seen += 1
             if not seen % LINED_UP_AT_ONCE:
                 yield
@@ -146,18 +146,18 @@ def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]
                 state.make_ready(job, WAKE[job.state], effects)
             else:
                 continue
-            if state.level >= LINES and len(wants := turns.by_job[job_id].wants) > 1:
+            if state.level >= LINES and len(wants := lock_queues.by_job[job_id].wants) > 1:
                 left += wants  # jobs of its other locks may be affected
 
 
 def _may_start(state: State, job_id: int) -> bool:
-    turns = state.tables.turns
-    row = turns.get(job_id)
+    lock_queues = state.tables.turns
+    row = lock_queues.get(job_id)
     assert row is not None
-    if not (_are_free(state, row) and turns.is_first(row)):
+    if not (_are_free(state, row) and lock_queues.is_first(row)):
         return False
     # Yield to earlier jobs that need several places, which would otherwise starve.
-    return all(_are_free(state, other) for other in turns.wider_before(row))
+    return all(_are_free(state, other) for other in lock_queues.wider_before(row))
 
 
 def _are_free(state: State, row: Turn) -> bool:

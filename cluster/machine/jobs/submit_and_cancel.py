@@ -137,7 +137,7 @@ def _begun(rows: Iterable[Job | None]) -> set[int]:
 
 
 def _cleaning_up(state: State, job_ids: list[int]) -> set[int]:
-    """The jobs among these whose functions run clean-up steps when they are cancelled."""
+    """Return the jobs among these whose functions run clean-up steps when they are cancelled."""
     functions = state.tables.functions.by_job
     return {i for i in job_ids if i in functions and cleans_up(state, i)} if functions else set()
 

@@ -19,13 +19,13 @@ def live_row(state: State, job_id: int) -> Job | None:
 
 
 def version(state: State, job_id: int) -> int:
-    """The version of a job, for a conditional change; 0 if the job cannot be changed."""
+    """Return the version of a job, for a conditional change, or 0 if the job cannot be changed."""
     job = state.tables.jobs.get(job_id)
     return version_of(state, job) if job is not None and job.state in PENDING else 0
 
 
 def waits_for(state: State, job_id: int) -> tuple[int, ...]:
-    """The jobs that must complete before this one."""
+    """Return the jobs that must complete before this one."""
     return state.tables.dependents.open_of(job_id)
 
 

@@ -176,7 +176,8 @@ class Starts:
         self._debts.pop(subject, None)
 
     def set_back(self, shift: Shift) -> None:
-        """Each debt lasts as long as before, counted from the corrected time."""
+        """Adjust the debts after the clock was set back. Each debt lasts as long as before, counted
+        from the corrected time."""
         for subject, debt in self._debts.items():
             free_ms, rest_ns = divmod(debt.free_ns, MS_NS)
             self._debts[subject] = debt._replace(

@@ -190,7 +190,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         return min(room, left_ns // step_ns + 1) if left_ns >= 0 else 0
 
     def opens_ns(self, free_ns: int, cost: int = 1) -> int:
-        """The time at which the rate limit lets the next job start."""
+        """Return the time at which the rate limit lets the next job start."""
         if not self.rate.count:
             return 0
         return free_ns - max(self.rate.tolerance_ns - cost * self.rate.interval_ns, 0)
@@ -220,7 +220,7 @@ class Limits(Rows[Subject, Limit]):
 
     section = "limits"
     row = Limit
-    moments = ("paused_ms",)
+    timestamp_fields = ("paused_ms",)
 
     def __init__(self) -> None:
         super().__init__()
@@ -245,7 +245,7 @@ class Limits(Rows[Subject, Limit]):
         return self._rows.get(subject) or Limit(*subject)
 
     def of_key(self, subject: Subject) -> Limit | None:
-        """The limit for one value of a key: its own, or else the one for all values."""
+        """Return the limit for one value of a key: its own, or else the one for all values."""
         if subject.name not in self.keys:
             return None
         own, each = self._rows.get(subject), self._each.get(subject.name)

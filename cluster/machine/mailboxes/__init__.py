@@ -7,4 +7,7 @@ message nor deliver it twice. If the function forgets that record, the message i
 A received message stays until the function begins again, because a retry from an earlier step has
 to get it once more. The mailbox outlives its job for some days, so that senders can read the
 replies and see what was never received.
+
+`Mailboxes` is the table. Each `Mailbox` holds one job's `Message` and `Published` records. The
+command `SendMessage` adds a message.
 """

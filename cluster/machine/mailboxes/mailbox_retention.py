@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.job_end_watchers import HEAR_AT_ONCE, Watcher, on_end
+from cluster.machine.jobs.links.job_end_watchers import IMMEDIATE_WATCHER_KINDS, Watcher, on_end
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.table import PREFIX, WATCHER, Mailbox
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects, Finished
     from cluster.machine.state import State
 
-HEAR_AT_ONCE.add(WATCHER)
+IMMEDIATE_WATCHER_KINDS.add(WATCHER)
 
 
 @on_end(WATCHER)
@@ -38,7 +38,7 @@ def retire(state: State, job_id: int) -> None:
 
 
 def expire(state: State, job_id: str, due_ms: int, effects: Effects) -> None:
-    """Timer: delete the mailbox if its retention period has passed."""
+    """Delete the mailbox if its retention period has passed. This is a timer handler."""
     box = state.tables.mailboxes.by_job.get(int(job_id))
     if box is not None and 0 < box.expires_ms <= due_ms:
         _forget(state, box)

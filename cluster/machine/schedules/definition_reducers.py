@@ -69,7 +69,7 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         state.next_schedule_id += 1
     row = _row(state, command, schedule_id)
     row.accounted_ms = _accounted_ms(state, command, old, row)
-    is_astray = schedule_id in state.astray
+    needs_replan = schedule_id in state.astray
     if old is not None:
         _drop_due(state, row, old, effects)
         _inherit(state, row, old)
@@ -87,7 +87,7 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         row.paused, row.note = True, command.note
         record(state, row, effects, "paused", reason=command.note)
     _start(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
-    if is_astray and not row.paused and row.ended != MAX_EXECUTIONS:
+    if needs_replan and not row.paused and row.ended != MAX_EXECUTIONS:
         state.astray[schedule_id] = None  # The next occurrence was computed with a wrong clock.
     if state.level < REPAIRS:
         return Scheduled(schedule_id)
@@ -115,8 +115,8 @@ def _put_refusal(state: State, command: PutSchedule, old: ScheduleRow | None) ->
 
 
 def _was_replanned(old: ScheduleRow, command: PutSchedule) -> bool:
-    """Whether the plan is unchanged but its next occurrence has moved since the leader read it.
-    Storing the outdated time would skip the occurrences before it."""
+    """Return whether the plan is unchanged but its next occurrence has moved since the leader read
+    it. Storing the outdated time would skip the occurrences before it."""
     is_planned = bool(old.next_nominal_ms) and not old.paused
     return (
         is_planned and old.plan == command.plan and command.next_nominal_ms != old.next_nominal_ms

@@ -103,7 +103,7 @@ def _newest_ms(
 
 
 def _next_is_later(command: FireSchedule, newest_ms: int) -> bool:
-    """Whether the command's next occurrence comes after everything that is accounted for.
+    """Return whether the command's next occurrence comes after everything that is accounted for.
 
     Two occurrences may share a fire time, because jitter never reorders them.
     """

@@ -27,7 +27,7 @@ def check_schedules(state: State) -> None:
     for schedule_id, row in state.tables.schedules.items():
         assert row.id == schedule_id, f"schedule {schedule_id}: wrong id"
         _check_plan(state, row)
-        _check_chronicle(row)
+        _check_recent_history(row)
         if row.waiting is not None:
             _check_waiting(state, row, row.waiting)
 
@@ -79,7 +79,7 @@ def _check_plan(state: State, row: ScheduleRow) -> None:
     assert ahead is None or list(ahead) == sorted(ahead), f"{name}: ran_ahead is not sorted"
 
 
-def _check_chronicle(row: ScheduleRow) -> None:
+def _check_recent_history(row: ScheduleRow) -> None:
     ends = list(outcomes(row))
     assert len(ends) <= OUTCOMES_MAX, f"schedule {row.id}: remembers {len(ends)} outcomes"
     assert len({job_id for job_id, *_ in ends}) == len(ends), (

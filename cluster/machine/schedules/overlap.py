@@ -219,7 +219,8 @@ def _ask_to_stop(state: State, job_id: int, effects: Effects) -> bool:
 
 
 def stop_overdue(state: State, due_ms: int, job_ids: Sequence[int], effects: Effects) -> None:
-    """Timer: cancel the runs that were asked to stop and whose grace period has ended."""
+    """Cancel the runs that were asked to stop and whose grace period has ended. This is a timer
+    handler."""
     for job_id in job_ids:
         job = state.tables.jobs.row(job_id)
         if job is None or job.extra is None or job.extra.stop_by_ms != due_ms:
@@ -407,7 +408,8 @@ def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -
 
 
 def ticks_due(state: State, due_ms: int, schedule_ids: Sequence[str], effects: Effects) -> None:
-    """Timer: tick the due backfills. A schedule with two due backfills is listed twice."""
+    """Tick the due backfills. A schedule with two due backfills is listed twice. This is a timer
+    handler."""
     for schedule_id in dict.fromkeys(schedule_ids):
         row = state.tables.schedules.get(schedule_id)
         if row is None or row.waiting is None:

@@ -23,7 +23,7 @@ def _numbers(waiting: Waiting | None) -> int:
     return len(waiting.late) + len(waiting.buffer) + backfills
 
 
-def schedule_entry(row: ScheduleRow, is_astray: bool = False) -> ScheduleEntry:
+def schedule_entry(row: ScheduleRow, needs_replan: bool = False) -> ScheduleEntry:
     waiting = row.waiting or NOTHING
     return ScheduleEntry(
         row.id, row.spec, row.payload, row.cron, row.every_ms, row.next_fire_ms, row.created_ms,
@@ -34,7 +34,7 @@ def schedule_entry(row: ScheduleRow, is_astray: bool = False) -> ScheduleEntry:
         row.next_backfill_id, _list(row.recent), list(row.events or ()),
         _list(waiting.late), _list(waiting.buffer), waiting.manual,
         [_backfill_entry(each) for each in waiting.backfills.values()],
-        _list(row.ran_ahead), is_astray, row.starts,
+        _list(row.ran_ahead), needs_replan, row.starts,
         {each.id: each.runs for each in waiting.backfills.values() if each.runs is not None},
         row.zones,
     )  # fmt: skip

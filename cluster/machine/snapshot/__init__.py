@@ -124,7 +124,7 @@ def changed(chunks: Iterable[bytes], change: Callable[[Any, str], Any]) -> Itera
 
 
 def digest_in(chunks: Iterable[bytes]) -> int:
-    """The digest of the state that `load` would rebuild. Raises ValueError."""
+    """Return the digest of the state that `load` would rebuild. Raises ValueError."""
     return header_in(chunks).digest
 
 
@@ -139,7 +139,7 @@ def header_in(chunks: Iterable[bytes]) -> Header:
 
 
 def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
-    for record in _whole_records(chunks):
+    for record in _complete_records(chunks):
         section = "?"
         try:
             section, raw = _envelope.decode(record)
@@ -154,7 +154,7 @@ def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
         yield section, body
 
 
-def _whole_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
+def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
     """Reassemble length-prefixed records from chunks of any size."""
     buffer = bytearray()
     for chunk in chunks:

@@ -113,7 +113,8 @@ def _functions(tables: Tables) -> Iterator[Link]:
 
 
 def _workflows(tables: Tables) -> Iterator[Link]:
-    """A finished workflow counts while it has dead letters, because a retry would resume it."""
+    """Yield each live workflow with the names that it refers to. A finished workflow counts while
+    it has dead letters, because a retry would resume it."""
     for row in tables.workflows.by_id.values():
         jobs = [*queues_of(tables, jobs_of(row))]
         if jobs or row.state == lifecycle.RUNNING:
@@ -168,7 +169,8 @@ def _target(tenant: str, job: bytes) -> list[str]:
 
 
 def _messages(tables: Tables) -> Iterator[Link]:
-    """The jobs that deliver notifications belong to no tenant, but need the tenant's channel."""
+    """Yield each undelivered notification with the names that it refers to. The jobs that deliver
+    notifications belong to no tenant, but need the tenant's channel."""
     for incident in tables.incidents.rows():
         live = [job_id for job_id in incident.job_ids if job_id in tables.jobs]
         names = chain([incident.alert], queues_of(tables, live))

@@ -66,7 +66,7 @@ class Removal:
         return is_tenant and self._tenant_goes(owner)
 
     def _jobs_go(self, job_ids: Iterable[int]) -> bool:
-        """Whether the first of these jobs that still exists goes."""
+        """Return whether the first of these jobs that still exists is to be removed."""
         queue = next(queues_of(self._tables, job_ids), None)
         return queue is not None and self._goes(queue)
 
@@ -257,7 +257,8 @@ class Removal:
             yield
 
     def undo_log(self) -> Iterator[None]:
-        """An operator's entry stays in the old cell, without the jobs that have moved."""
+        """Remove the undo entries of the removed tenants. An operator's entry stays in the old
+        cell, without the jobs that have moved."""
         log = self._tables.undo_log
         for entry in [entry for entry in log.entries.values() if self._tenant_goes(entry.tenant)]:
             log.drop(entry.id)

@@ -101,10 +101,10 @@ def _is_suspended(entry: JobEntry) -> bool:
 
 
 def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
-    fate, decided_ms = judge(entry, shift), _decided_ms(entry, shift)
-    if fate.waits_again:
+    verdict, decided_ms = judge(entry, shift), _decided_ms(entry, shift)
+    if verdict.waits_again:
         _postpone(state, entry)
-    elif fate.moves:
+    elif verdict.moves:
         entry.run_at_ms = shift.due(entry.run_at_ms, decided_ms)
     elif entry.state in (lifecycle.READY, lifecycle.RUNNING):
         entry.run_at_ms = shift.past(entry.run_at_ms)
@@ -154,7 +154,7 @@ class TimerWheelBuilder:
     def __init__(self, state: State) -> None:
         self._state = state
         self._timers = state.timers = Timers(state.now_ms)
-        self._moments: dict[tuple[int, int], list[Job]] = {}
+        self._by_time: dict[tuple[int, int], list[Job]] = {}
 
     def wait(self, entry: Job) -> None:
         self._wait_extra(entry)
@@ -167,7 +167,7 @@ class TimerWheelBuilder:
                 self._add(OVERDUE, due_ms, entry)
 
     def _add(self, kind: int, due_ms: int, job: Job) -> None:
-        self._moments.setdefault((kind, due_ms), []).append(job)
+        self._by_time.setdefault((kind, due_ms), []).append(job)
 
     def _is_past_deadline(self, job: Job) -> bool:
         return job.extra is not None and 0 < job.extra.deadline_ms <= self._state.now_ms
@@ -199,7 +199,7 @@ class TimerWheelBuilder:
 
     def arm(self) -> None:
         bulk_fast_paths.rearm(self._state)
-        for (kind, due_ms), jobs in self._moments.items():
+        for (kind, due_ms), jobs in self._by_time.items():
             timer = self._timers.add(due_ms, kind, [job.id for job in jobs])
             for job in jobs:
                 if kind in TIMER_FIELDS:

@@ -44,10 +44,10 @@ class Shift(NamedTuple):
         future."""
         return self._back(at_ms) if at_ms > self.to_ms else at_ms
 
-    def due(self, due_ms: int, said_ms: int) -> int:
-        """Correct a due time that was decided at `said_ms`. It moves back if the clock was wrong
+    def due(self, due_ms: int, decided_ms: int) -> int:
+        """Correct a due time that was decided at `decided_ms`. It moves back if the clock was wrong
         then."""
-        return self._back(due_ms) if due_ms and said_ms > self.to_ms else due_ms
+        return self._back(due_ms) if due_ms and decided_ms > self.to_ms else due_ms
 
     def _back(self, at_ms: int) -> int:
         return max(at_ms - (self.from_ms - self.to_ms), 1)

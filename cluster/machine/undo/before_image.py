@@ -84,7 +84,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
         return msgspec.structs.replace(self, letters=columns_of(letters))
 
     def without_queues(self, prefix: str | tuple[str, ...]) -> BeforeImage:
-        """A copy that holds nothing of the jobs in queues with this prefix."""
+        """Return a copy that holds nothing of the jobs in queues with this prefix."""
         letters = [e for e in self.jobs() if not e.job.kind.spec.queue.startswith(prefix)]
         kept = {letter.job.id for letter in letters}
 
@@ -134,7 +134,8 @@ def ids_in(data: bytes) -> list[int]:
 
 
 def queues_in(data: bytes) -> set[str]:
-    """The queues of the jobs in an encoded `BeforeImage`. This is much cheaper than decoding it."""
+    """Return the queues of the jobs in an encoded `BeforeImage`. This is much cheaper than decoding
+    it."""
     return {spec.queue for spec in _decode_specs(_decode_head(data).letters.specs)}
 
 

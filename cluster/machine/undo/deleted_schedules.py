@@ -62,18 +62,18 @@ def schedule_of(data: bytes) -> ScheduleEntry:
 
 def return_schedule(state: State, data: bytes, effects: Effects) -> Rejected | None:
     """Restore a deleted schedule. The leader decides about the occurrences it has missed."""
-    former = _decode(data)
-    row, calendars = schedule_row(former.entry), state.tables.calendars
+    before_image = _decode(data)
+    row, calendars = schedule_row(before_image.entry), state.tables.calendars
     if row.id in state.tables.schedules:
         return Rejected.CONFLICT
     if any(name not in calendars for name in row.plan.calendars):
         return Rejected.UNKNOWN_CALENDAR
     row.version, row.changed_ms = max(row.version + 1, state.first_version), state.now_ms
     state.tables.schedules[row.id] = row
-    state.tables.schedule_links.put(former.links)
-    state.tables[ScheduleOmissionTable].store(row.id, former.omissions)
-    state.tables.schedule_workflows.store(row.id, former.workflow)
-    catch_up_after_deletion(state, row, former.runs)
+    state.tables.schedule_links.put(before_image.links)
+    state.tables[ScheduleOmissionTable].store(row.id, before_image.omissions)
+    state.tables.schedule_workflows.store(row.id, before_image.workflow)
+    catch_up_after_deletion(state, row, before_image.runs)
     for name in row.plan.calendars:
         calendars[name].users[row.id] = None
     if row.next_fire_ms > state.now_ms:

@@ -80,7 +80,7 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
     if page.kind == "followed":
         codes = yield from _stop_followers(state, page.named(), effects)
         return _result_of(log, page, codes)
-    before_image = page.former()
+    before_image = page.before_image()
     if page.kind == "cancelled":
         effects.jobs_returning = effects.jobs_returning.union(before_image.letters.jobs.ids)
         if ids := bulk_fast_paths.restore(state, before_image, effects):
@@ -93,7 +93,11 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
 def _one_by_one(
     state: State, page: UndoPage, side_data: SideData, effects: Effects
 ) -> Steps[Result]:
-    log, before_image, restorer = state.tables[UndoLog], side_data.former, _RESTORERS[page.kind]
+    log, before_image, restorer = (
+        state.tables[UndoLog],
+        side_data.before_image,
+        _RESTORERS[page.kind],
+    )
     codes, letters = dict[int, int](), sorted(before_image.jobs(), key=lambda letter: letter.job.id)
     if restorer is _revert_replay and state.level >= BILLS:
         gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
@@ -121,7 +125,7 @@ def _one_by_one(
 
 def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:
     """Report the undone ends of restored jobs in the effects, using fresh copies of their rows."""
-    for letter in page.former().jobs() if page.kind == "cancelled" else ():
+    for letter in page.before_image().jobs() if page.kind == "cancelled" else ():
         job = letter.job
         if codes[job.id]:
             continue
@@ -273,7 +277,7 @@ def _records_before(function: Function, since_ms: int | None) -> int:
 
 def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None:
     """Restore a job's side-table data, which left the state with the job."""
-    tables, before_image = state.tables, side_data.former
+    tables, before_image = state.tables, side_data.before_image
     if (needs := before_image.needs.get(job_id)) is not None:
         if needs.keys is not None:
             tables.job_keys.put(job_id, needs.keys)
@@ -314,7 +318,7 @@ def _restore_purged(
     job_id, tables = letter.job.id, state.tables
     if job_id in tables.jobs or job_id in tables.dead:
         return Rejected.STALE_VERSION
-    step = side_data.former.steps.pop(job_id, None)
+    step = side_data.before_image.steps.pop(job_id, None)
     if step is not None and not reattach_dead_letter(state, job_id, *step):
         return Rejected.UNDONE
     tables.dead.add(letter)

@@ -130,7 +130,7 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
             return self.tried, 0, -self.first
         return self.tried, 1, self.first
 
-    def former(self) -> BeforeImage:
+    def before_image(self) -> BeforeImage:
         return decode_before_image(self.data)
 
     def named(self) -> list[int]:
@@ -231,23 +231,23 @@ class UndoLog:
             if count:
                 yield
             ran = tuple(each.job.id for each in some if each.job.state == lifecycle.RUNNING)
-            former = before_image_of(state, some, waits)
-            if not self._gives_up(state, former):
-                self.write(kind, former, ran)
+            before_image = before_image_of(state, some, waits)
+            if not self._gives_up(state, before_image):
+                self.write(kind, before_image, ran)
 
-    def _gives_up(self, state: State, former: BeforeImage) -> bool:
+    def _gives_up(self, state: State, before_image: BeforeImage) -> bool:
         """Counts these jobs as lost if their steps alone cannot fit. Encoding them first would read
         gigabytes from disk when thousands of functions are cancelled."""
         entry = self.entries.get(self.writes_to)
-        if state.level < ISOLATION or not former.functions:
+        if state.level < ISOLATION or not before_image.functions:
             return False
         if entry is not None:
-            size = sum([len(each.value) for row in former.functions for each in row.records])
+            size = sum([len(each.value) for row in before_image.functions for each in row.records])
             own = self._bytes[entry.tenant] + size
             is_largest = own > max(self._bytes.values(), default=0)
             if not is_largest or self._bytes.total() + size <= BYTES_MAX:
                 return False
-            jobs = len(former.letters.jobs.ids)
+            jobs = len(before_image.letters.jobs.ids)
             self.entries[entry.id] = replace(entry, jobs=entry.jobs + jobs, lost=entry.lost + jobs)
         return True
 
@@ -261,18 +261,18 @@ class UndoLog:
         letters = self.letters(state, job_ids)
         return before_image_of(state, letters) if letters else None
 
-    def keep_replayed(self, state: State, former: BeforeImage) -> None:
+    def keep_replayed(self, state: State, before_image: BeforeImage) -> None:
         """Record the before-images of those dead letters that were actually replayed."""
-        rows = state.tables.jobs.rows_of(former.letters.jobs.ids)
+        rows = state.tables.jobs.rows_of(before_image.letters.jobs.ids)
         if rows:
-            former = former.only({row.id for row in rows})
-            former.marks.update((row.id, mark(row)) for row in rows)
-            if not self._gives_up(state, former):
-                self.write("replayed", former)
+            before_image = before_image.only({row.id for row in rows})
+            before_image.marks.update((row.id, mark(row)) for row in rows)
+            if not self._gives_up(state, before_image):
+                self.write("replayed", before_image)
 
-    def write(self, kind: Kind, former: BeforeImage, ran: tuple[int, ...] = ()) -> None:
-        ids = former.letters.jobs.ids
-        self.write_page(UndoPage(0, 0, kind, len(ids), former.encoded(), ran, min(ids)))
+    def write(self, kind: Kind, before_image: BeforeImage, ran: tuple[int, ...] = ()) -> None:
+        ids = before_image.letters.jobs.ids
+        self.write_page(UndoPage(0, 0, kind, len(ids), before_image.encoded(), ran, min(ids)))
 
     def write_page(self, page: UndoPage) -> None:
         """Append a page to the current entry, and evict pages if the log is too large."""
@@ -280,8 +280,8 @@ class UndoLog:
         if entry is None:  # The entry was evicted.
             return
         page = replace(page, undo_id=entry.id, number=entry.pages)
-        told = 0 if page.kind in APART else page.jobs
-        self.entries[entry.id] = replace(entry, pages=entry.pages + 1, jobs=entry.jobs + told)
+        counted = 0 if page.kind in APART else page.jobs
+        self.entries[entry.id] = replace(entry, pages=entry.pages + 1, jobs=entry.jobs + counted)
         self._put(page)
         while self._bytes.total() > BYTES_MAX:
             most = max(self._bytes, key=lambda tenant: (self._bytes[tenant], tenant))
@@ -371,21 +371,23 @@ class UndoLog:
         """Put back a page that was taken but could not be applied."""
         self._put(page)
 
-    def put_back(self, page: UndoPage, former: BeforeImage, left: set[int]) -> None:
+    def put_back(self, page: UndoPage, before_image: BeforeImage, left: set[int]) -> None:
         """Put back the part of a page whose jobs, `left`, cannot be restored yet."""
         ran = tuple(job_id for job_id in page.ran if job_id in left)
-        data, tried = former.only(left).encoded(), self.entries[page.undo_id].undone
+        data, tried = before_image.only(left).encoded(), self.entries[page.undo_id].undone
         self._put(replace(page, jobs=len(left), data=data, ran=ran, first=min(left), tried=tried))
 
     def remove_queues(self, page: UndoPage, prefix: tuple[str, ...], code: int) -> None:
         """Remove the jobs in queues with this prefix from a page. An undo reports them with this
         rejection code."""
-        former = page.former()
-        ids = former.letters.jobs.ids
-        kept = {e.job.id for e in former.jobs() if not e.job.kind.spec.queue.startswith(prefix)}
+        before_image = page.before_image()
+        ids = before_image.letters.jobs.ids
+        kept = {
+            e.job.id for e in before_image.jobs() if not e.job.kind.spec.queue.startswith(prefix)
+        }
         self.take(page.undo_id, page.number)
         if kept:
-            data = former.without_queues(prefix).encoded()
+            data = before_image.without_queues(prefix).encoded()
             ran = tuple(job_id for job_id in page.ran if job_id in kept)
             self._put(replace(page, jobs=len(kept), data=data, ran=ran, first=min(kept)))
         self.count_undone(page.undo_id, 0, len(ids) - len(kept))
@@ -409,8 +411,8 @@ class UndoLog:
 
     def count_undone(self, undo_id: int, count: int, left: int = 0) -> None:
         entry = self.entries[undo_id]
-        told = {"undone": entry.undone + count, "left": entry.left + left}
-        self.entries[undo_id] = replace(entry, **told)
+        counts = {"undone": entry.undone + count, "left": entry.left + left}
+        self.entries[undo_id] = replace(entry, **counts)
 
     def drop(self, undo_id: int) -> None:
         for number in [*self.pages.get(undo_id, ())]:

@@ -34,7 +34,7 @@ NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
 class SideData(NamedTuple):
     """The working data for undoing one page: its side-table data, indexed by job id."""
 
-    former: BeforeImage
+    before_image: BeforeImage
     completed: frozenset[int]
     called: frozenset[int]
     since_ms: int | None  # when the cancellation began, if a cancellation is being undone
@@ -75,8 +75,8 @@ class SideData(NamedTuple):
 
 
 def can_foresee(pages: Sequence[UndoPage]) -> bool:
-    """Whether a dry run is reliable. It is not if follow-up jobs were cancelled too, because they
-    look as if they had started."""
+    """Return whether a dry run is reliable. It is not if follow-up jobs were cancelled too, because
+    they look as if they had started."""
     return not any(page.kind == "cancelled" and page.first > page.undo_id for page in pages)
 
 
@@ -87,7 +87,7 @@ def foreseen(state: State, page: UndoPage) -> dict[int, int]:
     if page.kind not in ("cancelled", "replayed"):
         return {}
     before_image, why = (
-        page.former(),
+        page.before_image(),
         why_not_restorable if page.kind == "cancelled" else why_replay_not_revertible,
     )
     side_data = SideData.of(state, page, before_image, [])
@@ -125,7 +125,7 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Re
 
 
 def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | None) -> bool:
-    """Whether the job can take its unique key again. The key may also be held by the job's
+    """Return whether the job can take its unique key again. The key may also be held by the job's
     predecessor, to which it had returned."""
     if can_hold_again(state, extra, job_id):
         return True
@@ -136,14 +136,14 @@ def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | 
 
 
 def _can_rejoin(state: State, job_id: int, side_data: SideData) -> bool:
-    """Whether the job's workflow or durable function can continue if the job is restored."""
+    """Return whether the job's workflow or durable function can continue if the job is restored."""
     if job_id in side_data.callers:
         undos = state.tables.undo_log.undos_of(job_id)
         if not undos or _is_begun(state, undos, side_data):
             return False
-    if job_id not in side_data.former.steps:
+    if job_id not in side_data.before_image.steps:
         return True
-    flow_id, place = side_data.former.steps[job_id]
+    flow_id, place = side_data.before_image.steps[job_id]
     if can_rejoin(state, job_id, flow_id, place):
         return True
     flow = state.tables.workflows.by_id.get(flow_id)
@@ -153,7 +153,8 @@ def _can_rejoin(state: State, job_id: int, side_data: SideData) -> bool:
 
 
 def _is_begun(state: State, undos: Sequence[int], side_data: SideData) -> bool:
-    """Whether any of these compensation jobs has started. Those are added to `beside.begun`."""
+    """Return whether any of these compensation jobs has started. Those that have are added to
+    `side_data.begun`."""
     begun = have_begun(state, undos)
     side_data.begun.extend(begun)
     return bool(begun)
@@ -169,7 +170,7 @@ def why_replay_not_revertible(
         return Rejected.FINISHED
     if job is None or job.state not in PENDING or job.attempt != letter.job.attempt:
         return Rejected.NOT_READY
-    if mark(job) != side_data.former.marks.get(job_id):
+    if mark(job) != side_data.before_image.marks.get(job_id):
         return Rejected.STALE_VERSION
     if any(watcher.kind not in (CALLBACKS, MAILBOXES) for watcher in tables.watched.of(job_id)):
         return Rejected.UNDONE

@@ -25,7 +25,8 @@ def have_begun(state: State, job_ids: Iterable[int]) -> list[int]:
 
 
 def can_rejoin(state: State, job_id: int, flow_id: int, place: int) -> bool:
-    """Whether the workflow can take this job back as a step, or as a step's undo (`place` < 0)."""
+    """Return whether the workflow can take this job back as a step, or as a step's undo (`place` <
+    0)."""
     flow = state.tables.workflows.by_id.get(flow_id)
     if flow is None:
         return False
@@ -37,7 +38,7 @@ def can_rejoin(state: State, job_id: int, flow_id: int, place: int) -> bool:
 
 
 def _belongs_to_step(flow: Workflow, job_id: int, place: int) -> bool:
-    """Whether the job still belongs to the step, which may have been restarted since."""
+    """Return whether the job still belongs to the step, which may have been restarted since."""
     step, is_group = flow.steps[max(place, ~place)], flow.plans[max(place, ~place)].is_group
     if place < 0:
         return job_id in step.undo_bad if is_group else step.undo_id == job_id

@@ -94,7 +94,7 @@ def covers(more: Amounts, less: Amounts) -> bool:
 
 
 def preferences_met(labels: Mapping[str, str], wants: Wants) -> int:
-    """How many of the job's preferences a worker with these labels meets."""
+    """Return how many of the job's preferences a worker with these labels meets."""
     return sum(labels.get(name) == value for name, value in wants.prefers)
 
 
@@ -136,7 +136,7 @@ class ResourceReservations:
 
 
 def reservations_of(held: Iterable[tuple[int, Wants | None]]) -> ResourceReservations:
-    """The resources taken by these pairs of worker and requirements."""
+    """Return the resources taken by these pairs of worker and requirements."""
     reservations = ResourceReservations()
     for worker_id, wants in held:
         if wants is not None:

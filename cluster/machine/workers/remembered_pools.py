@@ -48,7 +48,7 @@ class PastPools(Rows[PoolKey, PastPool]):
 
     section = "past_pools"
     row = PastPool
-    moments = ("left_ms",)
+    timestamp_fields = ("left_ms",)
 
     def put(self, row: PastPool) -> None:
         key = pool_of(row.spec)
@@ -56,8 +56,8 @@ class PastPools(Rows[PoolKey, PastPool]):
         self._rows[key] = row
 
     def make_room(self, state: State) -> None:
-        """If there are too many pools, the tenant that has the most loses the one that left first.
-        Each tenant keeps a few, however many tenants there are."""
+        """Evict a pool if there are too many: the tenant that has the most loses the pool that left
+        first. Each tenant keeps a few, however many tenants there are."""
         if len(self._rows) <= PAST_MAX:
             return
         if state.level < ISOLATION:

@@ -324,7 +324,7 @@ def active_workers(state: State) -> int:
 
 
 def slots(state: State) -> int:
-    """The slots of all registered workers."""
+    """Return the slots of all registered workers."""
     return state.tables.workers.force.slots
 
 

@@ -192,8 +192,8 @@ def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects
         return 0
     try:
         if room <= 0:
-            told = f"the steps that begin with it are given over {GIVEN_BYTES_MAX} bytes"
-            raise StepError(f"{told}: return references to large results")
+            detail = f"the steps that begin with it are given over {GIVEN_BYTES_MAX} bytes"
+            raise StepError(f"{detail}: return references to large results")
         if plan.is_group:
             size = yield from lay_out(state.level, flow, place)
             yield from create_items(state, flow, place, effects)
@@ -221,7 +221,8 @@ def start_clock(state: State, flow: Workflow) -> None:
 
 
 def _is_too_late(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
-    """Whether the workflow's deadline forbids this step. Failure handlers may still start."""
+    """Return whether the workflow's deadline forbids this step. Failure handlers may still
+    start."""
     return flow.is_late(now_ms) and all(edge.on == "success" for edge in plan.after)
 
 
@@ -251,9 +252,9 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
     flow, place, job = state.tables.workflows.by_id[watcher.id], watcher.place, finished.job
     if job.state != FAILED:  # A dead letter can be retried, so it stays watched.
         state.tables.watched.drop(job.id, watcher)
-    told = flow.plans[place] if place >= 0 else flow.plans[~place].undo
-    if told is not None and (told.on_success or told.on_failure):
-        follow(state, told, finished, effects)
+    ended_plan = flow.plans[place] if place >= 0 else flow.plans[~place].undo
+    if ended_plan is not None and (ended_plan.on_success or ended_plan.on_failure):
+        follow(state, ended_plan, finished, effects)
     if place < 0:
         if flow.plans[~place].is_group:
             undo_ended(state, flow, ~place, job, effects)
@@ -301,9 +302,9 @@ def create_items(state: State, flow: Workflow, place: int, effects: Effects) -> 
     if state.level >= HOLDS and _is_too_late(flow, plan, state.now_ms):
         return
     limit = min(plan.max_parallel or OPEN_MAX, OPEN_MAX)
-    while step.unbegun:
-        count = min(limit - step.open, step.unbegun, CREATED_AT_ONCE)
-        if count < min(step.unbegun, CREATED_AT_ONCE, max(limit // 10, 1)):
+    while step.unstarted_items:
+        count = min(limit - step.open, step.unstarted_items, CREATED_AT_ONCE)
+        if count < min(step.unstarted_items, CREATED_AT_ONCE, max(limit // 10, 1)):
             return
         payloads = take_payloads(state.level, flow, place, count)
         ids = _create(state, flow, plan, payloads, effects)
@@ -335,7 +336,7 @@ def _item_ended(
     )
     if not is_last:
         yield from create_items(state, flow, place, effects)
-    if not step.open and (is_last or not step.unbegun):
+    if not step.open and (is_last or not step.unstarted_items):
         _end_group(state, flow, place)
 
 
@@ -350,7 +351,7 @@ def _end_group(state: State, flow: Workflow, place: int) -> None:
         reason = f"{failed} of {step.total} items failed"
         if step.errors:
             reason += f", the first by {step.errors[0][1]}"
-        elif step.unbegun:
+        elif step.unstarted_items:
             reason = TOO_LATE
     if is_outcome_read(state, flow, place):
         output = items_output(state.level, flow, place, failed)

@@ -87,14 +87,16 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     @property
     def is_followed(self) -> bool:
         """Whether the step or its undo has a callback."""
-        told = (self, self.undo) if self.undo is not None else (self,)
-        return any(each.on_success or each.on_failure for each in told)
+        plans = (self, self.undo) if self.undo is not None else (self,)
+        return any(each.on_success or each.on_failure for each in plans)
 
     def sources(self) -> list[int]:
         """Return the indexes of the steps whose outcomes this step reads."""
-        told = [place if place >= 0 else -2 - place for place in self.inputs if place != ITEM]
-        told += [edge.step for edge in self.after if edge.when is not None]
-        return told if self.each is None else [*told, self.each]
+        input_steps = [
+            place if place >= 0 else -2 - place for place in self.inputs if place != ITEM
+        ]
+        input_steps += [edge.step for edge in self.after if edge.when is not None]
+        return input_steps if self.each is None else [*input_steps, self.each]
 
 
 class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):

@@ -76,7 +76,7 @@ def make_room(state: State, command: MakeRoomForEvent, effects: Effects) -> Step
 
 
 def has_room(state: State, name: str, payload_bytes: int) -> bool:
-    """Whether an event can be kept without dropping another one."""
+    """Return whether an event can be kept without dropping another one."""
     return state.tables.events.has_room(state, name, payload_bytes) and (
         state.level < ISOLATION or retention.has_room(state, name, payload_bytes)
     )
@@ -113,8 +113,8 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result
         # `Events` does not limit consumed events, so they must not fill the backlogs for their ttl
         # unless functions want them, too. They are still kept while there is room.
         kept = replace(row, expires_ms=state.now_ms)
-    heard = yield from deliver_event(state, kept, command.ttl_ms, effects)
-    return Delivered(len(waiting) + heard, row.expires_ms)
+    delivered = yield from deliver_event(state, kept, command.ttl_ms, effects)
+    return Delivered(len(waiting) + delivered, row.expires_ms)
 
 
 def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
@@ -134,7 +134,8 @@ def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
 
 
 def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[None]:
-    """Timer: end a step's wait or a workflow's pause, unless the timer is out of date."""
+    """End a step's wait or a workflow's pause, unless the timer is out of date. This is a timer
+    handler."""
     workflow_id, place = map(int, key.split("/"))
     flow = state.tables.workflows.by_id.get(workflow_id)
     if place == PAUSE:

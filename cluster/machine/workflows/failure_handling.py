@@ -31,11 +31,11 @@ def failures(state: State, flow: Workflow) -> list[int]:
     return [place for place, step in enumerate(flow.steps) if step.state in BAD]
 
 
-def unhandled(flow: Workflow, graph: Graph, whole: int = NOBODY) -> list[int]:
+def unhandled(flow: Workflow, graph: Graph, sub_workflow: int = NOBODY) -> list[int]:
     """Return the steps with unhandled failures, in the workflow or in the nested workflow that step
-    `whole` stands for. All steps concerned must have ended."""
+    `sub_workflow` stands for. All steps concerned must have ended."""
     steps = flow.steps
-    own = [place for place, owner in enumerate(graph.owners) if owner == whole]
+    own = [place for place, owner in enumerate(graph.owners) if owner == sub_workflow]
     if not any(steps[place].state in BAD for place in own):
         return []
     missed = set[int]()  # steps that the workflow could not do without
@@ -76,8 +76,8 @@ def _at_same_level(graph: Graph, later: int, place: int) -> int:
 
 
 def has_begun_without(flow: Workflow, place: int, others: Container[int]) -> bool:
-    """Whether this step completed, and would have started without the `others` steps or without
-    further items of theirs."""
+    """Return whether this step completed, and would have started without the `others` steps or
+    without further items of theirs."""
     is_completed = flow.steps[place].state == lifecycle.COMPLETED
     return is_completed and would_begin_without(flow, place, others)
 
@@ -92,9 +92,9 @@ def would_begin_without(flow: Workflow, place: int, others: Container[int]) -> b
 
 
 def is_idle(level: int, flow: Workflow, graph: Graph, place: int, needed: set[int]) -> bool:
-    """Whether a step waits for an event or a time that can no longer affect the workflow. `needed`
-    caches the steps that were found to be needed, so that many waits search a shared chain only
-    once."""
+    """Return whether a step waits for an event or a time that can no longer affect the workflow.
+    `needed` caches the steps that were found to be needed, so that many waits search a shared chain
+    only once."""
     if flow.steps[place].state != RUNNING:
         return False
     if level < ISOLATION:
@@ -103,8 +103,8 @@ def is_idle(level: int, flow: Workflow, graph: Graph, place: int, needed: set[in
 
 
 def _is_unneeded(flow: Workflow, graph: Graph, place: int, needed: set[int]) -> bool:
-    """Whether all steps that follow this one have started or ended without it, or are unneeded
-    waits themselves. The search is iterative, because a chain of waits may be long.
+    """Return whether all steps that follow this one have started or ended without it, or are
+    unneeded waits themselves. The search is iterative, because a chain of waits may be long.
 
     The step that stands for an included workflow follows all steps of that workflow, but it needs
     only the last ones. These are unneeded when the included workflow itself is."""
@@ -124,8 +124,8 @@ def _is_unneeded(flow: Workflow, graph: Graph, place: int, needed: set[int]) -> 
 
 
 def _waiting_behind(flow: Workflow, graph: Graph, place: int) -> list[int] | None:
-    """The steps that decide whether this one is needed. None if it is needed in any case, because
-    a job waits for it or because it is a last step of the whole workflow."""
+    """Return the steps that decide whether this one is needed. The result is None if it is needed
+    in any case, because a job waits for it or because it is a last step of the whole workflow."""
     owner = graph.owners[place]
     followers = [later for later in graph.followers[place] if later != owner]
     if not followers and owner == NOBODY:
@@ -137,7 +137,7 @@ def _waiting_behind(flow: Workflow, graph: Graph, place: int) -> list[int] | Non
 
 
 def _is_unneeded_legacy(flow: Workflow, graph: Graph, place: int) -> bool:
-    """Whether a wait is unneeded by the rule below level ISOLATION, under which an included
+    """Return whether a wait is unneeded by the rule below level ISOLATION, under which an included
     workflow needs all of its waits."""
     followers = graph.followers[place]
     return bool(followers) and all(

@@ -34,17 +34,17 @@ class Graph(Struct, frozen=True, gc=False):
 
 def graph_of(plans: Sequence[StepPlan]) -> Graph:
     followers: list[list[int]] = [[] for _ in plans]
-    told = [place for place, plan in enumerate(plans) if plan.undo is not None]
+    outcomes_read = [place for place, plan in enumerate(plans) if plan.undo is not None]
     owners = [NOBODY] * len(plans)
     for place, plan in enumerate(plans):
         for step in dict.fromkeys(edge.step for edge in plan.after):
             followers[step].append(place)
             if plan.is_whole:
                 owners[step] = place
-        told += plan.sources()
+        outcomes_read += plan.sources()
     return Graph(
         tuple(map(tuple, followers)),
-        frozenset(told),
+        frozenset(outcomes_read),
         frozenset(plan.each for plan in plans if plan.each is not None),
         tuple(place for place, plan in enumerate(plans) if plan.wait is not None),
         tuple(owners),
@@ -62,13 +62,17 @@ def _entries(plans: Sequence[StepPlan], owners: Sequence[int]) -> dict[int, tupl
         owner = owners[place]
         if owner != NOBODY:
             around[place] = (*around.get(owner, ()), owner)
-    for place, wholes in around.items():
-        before = {whole for edge in plans[place].after for whole in around.get(edge.step, ())}
-        for whole in wholes:
-            if whole not in before:
-                first[whole] = min(first.get(whole, place), place)
-    for place, wholes in around.items():
-        entries = tuple(e for whole in wholes if (e := first[whole]) != place)
+    for place, sub_workflows in around.items():
+        before = {
+            sub_workflow
+            for edge in plans[place].after
+            for sub_workflow in around.get(edge.step, ())
+        }
+        for sub_workflow in sub_workflows:
+            if sub_workflow not in before:
+                first[sub_workflow] = min(first.get(sub_workflow, place), place)
+    for place, sub_workflows in around.items():
+        entries = tuple(e for sub_workflow in sub_workflows if (e := first[sub_workflow]) != place)
         if entries:
             found[place] = entries
     return found

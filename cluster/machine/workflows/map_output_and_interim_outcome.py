@@ -27,7 +27,7 @@ def outcome_so_far(level: int, flow: Workflow, place: int) -> bytes:
     plan, step = flow.plans[place], flow.steps[place]
     output = NULL
     if plan.is_group and step.state != WAITING:
-        failed = step.total - step.completed - step.open - step.unbegun
+        failed = step.total - step.completed - step.open - step.unstarted_items
         output = items_output(level, flow, place, failed)
     status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
     job_id = str(step.job_id) if step.job_id else ""

@@ -58,7 +58,7 @@ def unmet(conditions: list[Condition], output: bytes) -> list[str]:
 
 
 def _is_stored(value: Any) -> bool:
-    """Whether the value is a reference to an externally stored output."""
+    """Return whether the value is a reference to an externally stored output."""
     return isinstance(value, dict) and STORED in value
 
 

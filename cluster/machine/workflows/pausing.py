@@ -43,8 +43,8 @@ def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Steps[No
 
 
 def end_pause(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
-    """Timer: end the pause of a workflow that has reached its deadline, so that its waiting steps
-    fail."""
+    """End the pause of a workflow that has reached its deadline, so that its waiting steps fail.
+    This is a timer handler."""
     if flow.pause_ends_ms and flow.is_late(state.now_ms):
         flow.paused_ms = 0
         yield from start_held_steps(state, flow, effects)

@@ -132,7 +132,7 @@ def _job_ids(step: Step) -> Iterator[int]:
 
 
 def _have_room(state: State, flows: Collection[Workflow]) -> bool:
-    """Whether the limit on running workflows allows these workflows to reopen."""
+    """Return whether the limit on running workflows allows these workflows to reopen."""
     owners = Counter(flow.owner for flow in flows if flow.state != RUNNING)
     return all(state.tables.workflows.may_reopen(state, *each) for each in owners.items())
 

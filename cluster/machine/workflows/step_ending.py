@@ -28,8 +28,8 @@ def end_step(state: State, flow: Workflow, place: int, after: int, reason: str) 
         flow.completions += 1
         step.order = flow.completions
     if not step.outcome and is_outcome_read(state, flow, place):
-        told = JobEnd("", flow.plans[place].id, lifecycle.STATUS[after], 0, None, reason, NULL)
-        step.outcome = encode_outcome(told)
+        job_end = JobEnd("", flow.plans[place].id, lifecycle.STATUS[after], 0, None, reason, NULL)
+        step.outcome = encode_outcome(job_end)
     conditions = [
         edge.when
         for later in state.tables.workflows.graphs[flow.id].followers[place]
@@ -41,7 +41,7 @@ def end_step(state: State, flow: Workflow, place: int, after: int, reason: str) 
 
 
 def is_outcome_read(state: State, flow: Workflow, place: int) -> bool:
-    """Whether a later step or an undo reads this step's outcome."""
+    """Return whether a later step or an undo reads this step's outcome."""
     return place in state.tables.workflows.graphs[flow.id].told
 
 
@@ -63,6 +63,6 @@ def end_nested_workflow(state: State, flow: Workflow, place: int, payload: bytes
 
 def complete(state: State, flow: Workflow, place: int, output: bytes) -> None:
     """Complete a step that has no job, with this output."""
-    told = JobEnd("", flow.plans[place].id, "completed", 0, None, None, msgspec.Raw(output))
-    flow.steps[place].outcome = encode_outcome(told)
+    job_end = JobEnd("", flow.plans[place].id, "completed", 0, None, None, msgspec.Raw(output))
+    flow.steps[place].outcome = encode_outcome(job_end)
     end_step(state, flow, place, lifecycle.COMPLETED, "")

@@ -119,7 +119,7 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
     if command.failed_only and not flow.undoes and (refused := _retry_refusal(state, flow, failed)):
         return refused
     was_undone, flow.undoes, flow.cancelled = flow.undoes, False, None
-    is_whole = not command.failed_only or (was_undone and state.level >= HOLDS)
+    restarts_all = not command.failed_only or (was_undone and state.level >= HOLDS)
     reopen(state, flow)
     again: set[int] = set()
     for place, plan in enumerate(flow.plans):
@@ -127,13 +127,13 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
         follows = any(edge.step in again for edge in plan.after)
         if follows and state.level >= HOLDS:
             follows = not has_begun_without(flow, place, again)
-        if is_whole or follows or (was_undone and plan.undo is not None):
+        if restarts_all or follows or (was_undone and plan.undo is not None):
             reset_step(state, flow, place)
         elif place not in failed:
             if step.state == lifecycle.SKIPPED and not step.marked:
                 reset_step(state, flow, place)  # Other steps may need it now.
             continue
-        elif step.bad or step.unbegun:
+        elif step.bad or step.unstarted_items:
             yield from _retry_items(state, flow, place, effects)
         elif not resume_dead_letter(state, step.job_id, effects):
             reset_step(state, flow, place)
@@ -162,11 +162,11 @@ def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
             return set()
         return {n for n, step in enumerate(flow.steps) if step.state != lifecycle.COMPLETED}
     graph, found = state.tables.workflows.graphs[flow.id], set[int]()
-    wholes = [NOBODY]
-    while wholes:
-        costly = unhandled(flow, graph, wholes.pop())
+    sub_workflows = [NOBODY]
+    while sub_workflows:
+        costly = unhandled(flow, graph, sub_workflows.pop())
         found.update(costly)
-        wholes += [place for place in costly if flow.plans[place].is_whole]
+        sub_workflows += [place for place in costly if flow.plans[place].is_whole]
     return found or {n for n, step in enumerate(flow.steps) if step.state in BAD}
 
 

@@ -79,7 +79,7 @@ class Step(Struct, array_like=True, gc=False):
         return self.state >= lifecycle.COMPLETED
 
     @property
-    def unbegun(self) -> int:
+    def unstarted_items(self) -> int:
         """The number of items that have no job yet."""
         return len(self.items) + self.unread
 
@@ -208,12 +208,12 @@ class WorkflowTable:
         return len(self.by_id)
 
     def has_room(self, state: State, plans: Sequence[StepPlan]) -> bool:
-        """Whether a new workflow with these steps may begin."""
+        """Return whether a new workflow with these steps may begin."""
         limit, share = WORKFLOWS_MAX, WORKFLOWS_SHARE
         return self.usage.has_room(state, _owner_of(plans), 1, limit=limit, share=share)
 
     def may_reopen(self, state: State, owner: str, count: int) -> bool:
-        """Whether this many finished workflows of the owner may run again."""
+        """Return whether this many finished workflows of the owner may run again."""
         return self.usage.has_room(state, owner, count, limit=WORKFLOWS_MAX, share=WORKFLOWS_SHARE)
 
     def rows(self) -> Iterator[Workflow]:

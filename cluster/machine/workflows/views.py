@@ -147,7 +147,7 @@ def is_over(state: State, workflow_id: int) -> bool:
 
 
 def is_mapped_over(state: State, job_id: int) -> bool:
-    """Whether a map step iterates over this job's output."""
+    """Return whether a map step iterates over this job's output."""
     for watcher in state.tables.watched.of(job_id):
         flow = state.tables.workflows.by_id.get(watcher.id)
         if watcher.kind == WORKFLOWS and flow is not None:
@@ -156,7 +156,7 @@ def is_mapped_over(state: State, job_id: int) -> bool:
 
 
 def is_output_consumed(state: State, job_id: int) -> bool:
-    """Whether a later step reads this job's output."""
+    """Return whether a later step reads this job's output."""
     for watcher in state.tables.watched.of(job_id):
         flow, place = state.tables.workflows.by_id.get(watcher.id), watcher.place
         if watcher.kind == WORKFLOWS and flow is not None and place >= 0:
@@ -166,19 +166,19 @@ def is_output_consumed(state: State, job_id: int) -> bool:
 
 
 def is_output_inspected(state: State, job_id: int) -> bool:
-    """Whether the cluster itself reads this job's output, for a map step or a condition."""
+    """Return whether the cluster itself reads this job's output, for a map step or a condition."""
     for watcher in state.tables.watched.of(job_id):
         flow = state.tables.workflows.by_id.get(watcher.id)
         if watcher.kind == WORKFLOWS and flow is not None and watcher.place >= 0:
-            return not flow.plans[watcher.place].is_group and _is_looked_into(flow, watcher.place)
+            return not flow.plans[watcher.place].is_group and _is_inspected(flow, watcher.place)
     return False
 
 
-def _is_looked_into(flow: Workflow, place: int) -> bool:
+def _is_inspected(flow: Workflow, place: int) -> bool:
     return any(
         plan.each == place
         or any(edge.step == place and edge.when is not None for edge in plan.after)
-        or (plan.is_whole and place in plan.sources() and _is_looked_into(flow, later))
+        or (plan.is_whole and place in plan.sources() and _is_inspected(flow, later))
         for later, plan in enumerate(flow.plans[place + 1 :], place + 1)
     )
 
@@ -251,7 +251,8 @@ def _step(level: int, flow: Workflow, place: int) -> StepView:
 
 
 def _output(level: int, flow: Workflow, place: int) -> bytes | None:
-    """The outcome of a step with `each` is stored only if a later step reads it."""
+    """Return the output of a step. The outcome of a step with `each` is stored only if a later step
+    reads it."""
     step = flow.steps[place]
     if step.outcome:
         return output_of(step)
@@ -268,5 +269,5 @@ def _awaits(plan: StepPlan, step: Step) -> str:
 
 
 def _counts(step: Step) -> Counts:
-    failed = step.total - step.completed - step.open - step.unbegun
+    failed = step.total - step.completed - step.open - step.unstarted_items
     return Counts(step.total, step.completed, failed, step.open)

@@ -2,6 +2,10 @@
 
 The dispatcher, immediate dispatch and the `reason` of a pending job all evaluate the same gates on
 the same `Facts`, so they agree.
+
+A `Gate` is a condition that can block a due job, such as a pause or a limit. `Shares` keeps the
+fair-share accounts of a queue. `Ring` maps keys to workers by consistent hashing. `PreemptionCost`
+determines whether a job prefers a spot worker.
 """
 
 from .gates import ExhaustedResource, Facts, blocking_gates, may_start, taken

@@ -15,7 +15,7 @@ from struct import unpack
 POINTS = 4  # per worker
 PROBES = 8  # per key
 ID_BITS = 64
-WHOLE = 1 << (64 + ID_BITS)
+RING_SIZE = 1 << (64 + ID_BITS)
 KNOWN_MAX = 10_000  # cached lookups
 
 
@@ -51,7 +51,7 @@ class Ring:
             probe = place << ID_BITS
             at = bisect_left(points, probe)
             point = points[at if at < len(points) else 0]
-            yield (point - probe) % WHOLE, point % (1 << ID_BITS)
+            yield (point - probe) % RING_SIZE, point % (1 << ID_BITS)
 
 
 def _hashes(text: str, count: int) -> tuple[int, ...]:

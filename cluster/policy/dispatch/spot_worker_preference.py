@@ -40,7 +40,8 @@ class PreemptionCost(NamedTuple):
 
 
 def prefers_preemptible(height: float) -> bool | None:
-    """Whether a job with this cost of preemption prefers a preemptible worker; None: either."""
+    """Return whether a job with this cost of preemption prefers a preemptible worker; None:
+    either."""
     return None if height == SHORT_S else height < SHORT_S
 
 

@@ -44,8 +44,8 @@ def merged(streams: Iterable[Iterator[Hit]]) -> Iterator[Hit]:
 
 
 def clock_text(local_s: int) -> str:
-    moment = datetime.fromtimestamp(local_s, UTC)
-    return moment.strftime("%H:%M:%S" if moment.second else "%H:%M")
+    timestamp = datetime.fromtimestamp(local_s, UTC)
+    return timestamp.strftime("%H:%M:%S" if timestamp.second else "%H:%M")
 
 
 def day_text(local_s: int) -> str:

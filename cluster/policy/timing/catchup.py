@@ -131,7 +131,7 @@ def passed(
 
 
 def is_interval(plan: Plan) -> bool:
-    """Whether the plan is a plain interval, whose occurrences can be counted by division."""
+    """Return whether the plan is a plain interval, whose occurrences can be counted by division."""
     plain = not (may_omit(plan) or plan.windows or plan.calendars)
     return plain and len(plan.triggers) == 1 and plan.triggers[0].every_ms > 0
 

@@ -48,17 +48,17 @@ def _union(calendars: tuple[frozenset[int], ...]) -> frozenset[int]:
     return frozenset().union(*calendars)
 
 
-def observed(plan: Plan, moment: Zone, holidays: frozenset[int], hits: Hits) -> Hits:
+def observed(plan: Plan, tz: Zone, holidays: frozenset[int], hits: Hits) -> Hits:
     """Wrap a source of hits with the plan's holiday rule."""
     if plan.on_holiday == "run" or not holidays:
         return hits
     if plan.on_holiday == "skip":
-        return lambda after_ms: _skipping(moment, holidays, hits(after_ms))
-    return lambda after_ms: _moving(plan.on_holiday, moment, holidays, hits, after_ms)
+        return lambda after_ms: _skipping(tz, holidays, hits(after_ms))
+    return lambda after_ms: _moving(plan.on_holiday, tz, holidays, hits, after_ms)
 
 
 def group_of(day: int, holidays: frozenset[int], on_holiday: str) -> Group:
-    """The group that `day` belongs to."""
+    """Return the group that `day` belongs to."""
     step = 1 if on_holiday == "next" else -1
     target = _working_day(day, holidays, step)
     if target is None:
@@ -77,9 +77,9 @@ def _working_day(day: int, holidays: frozenset[int], step: int) -> int | None:
     return None
 
 
-def _skipping(moment: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> Iterator[Hit]:
+def _skipping(tz: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> Iterator[Hit]:
     for hit in hits:
-        local_s = moment.local_s(hit.at_ms // 1000)
+        local_s = tz.local_s(hit.at_ms // 1000)
         if hit.reason or local_s // DAY_S not in holidays:
             yield hit
         else:
@@ -87,50 +87,48 @@ def _skipping(moment: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> It
 
 
 def _moving(
-    on_holiday: str, moment: Zone, holidays: frozenset[int], hits: Hits, after_ms: int
+    on_holiday: str, tz: Zone, holidays: frozenset[int], hits: Hits, after_ms: int
 ) -> Iterator[Hit]:
-    day = moment.local_s(after_ms // 1000) // DAY_S
-    from_ms = _start_ms(moment, group_of(day, holidays, on_holiday).first) - 1
+    day = tz.local_s(after_ms // 1000) // DAY_S
+    from_ms = _start_ms(tz, group_of(day, holidays, on_holiday).first) - 1
     while True:
         hit = next(hits(from_ms), None)
         if hit is None:
             return
-        day = moment.local_s(hit.at_ms // 1000) // DAY_S
+        day = tz.local_s(hit.at_ms // 1000) // DAY_S
         group = group_of(day, holidays, on_holiday)
         first, last = max(group.first, 0), group.last
         if last * DAY_S >= END_S:
             return
         streams = [
-            _moved(moment, hits, source, group.target if source in holidays else source, after_ms)
+            _moved(tz, hits, source, group.target if source in holidays else source, after_ms)
             for source in range(first, last + 1)
         ]
         for moved in merged(streams):
             if moved.at_ms > after_ms:
                 yield moved
-        from_ms = max(from_ms + 1, _start_ms(moment, last + 1) - 1)
+        from_ms = max(from_ms + 1, _start_ms(tz, last + 1) - 1)
 
 
-def _moved(
-    moment: Zone, hits: Hits, source: int, target: int | None, after_ms: int
-) -> Iterator[Hit]:
+def _moved(tz: Zone, hits: Hits, source: int, target: int | None, after_ms: int) -> Iterator[Hit]:
     """Yield the hits of day `source`, moved to day `target`. Hits up to `after_ms` may be
     missing."""
     days = 0 if target is None else target - source
-    skipped_s = moment.instant_s(moment.local_s(after_ms // 1000) - days * DAY_S)
-    end_ms = _start_ms(moment, source + 1)
-    for hit in hits(max(_start_ms(moment, source), skipped_s * 1000) - 1):
+    skipped_s = tz.instant_s(tz.local_s(after_ms // 1000) - days * DAY_S)
+    end_ms = _start_ms(tz, source + 1)
+    for hit in hits(max(_start_ms(tz, source), skipped_s * 1000) - 1):
         if hit.at_ms >= end_ms:
             return
         if source == target or hit.reason:
             yield hit
             continue
         at_s, ms = divmod(hit.at_ms, 1000)
-        local_s = moment.local_s(at_s)
+        local_s = tz.local_s(at_s)
         if target is None:
             yield _on_holiday(hit, local_s, "no working day within a year")
             continue
-        runs_s = moment.instant_s(local_s + days * DAY_S)
-        yield Hit(runs_s * 1000 + ms, (*hit.notes, _note(local_s, moment.local_s(runs_s))))
+        runs_s = tz.instant_s(local_s + days * DAY_S)
+        yield Hit(runs_s * 1000 + ms, (*hit.notes, _note(local_s, tz.local_s(runs_s))))
 
 
 def _note(local_s: int, runs_s: int) -> Note:
@@ -144,5 +142,5 @@ def _on_holiday(hit: Hit, local_s: int, what: str) -> Hit:
     return Hit(hit.at_ms, (), "holiday", f"{day_text(local_s)} is a holiday: {what}")
 
 
-def _start_ms(moment: Zone, day: int) -> int:
-    return moment.instant_s(day * DAY_S) * 1000
+def _start_ms(tz: Zone, day: int) -> int:
+    return tz.instant_s(day * DAY_S) * 1000

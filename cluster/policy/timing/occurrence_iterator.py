@@ -39,7 +39,7 @@ T = TypeVar("T")
 Steps = Generator[None, None, T]  # other tasks may run at each yield
 
 
-def resume_ms(plan: Plan, moment: Zone, hit: Hit, hash_id: str) -> int:
+def resume_ms(plan: Plan, tz: Zone, hit: Hit, hash_id: str) -> int:
     """Return the instant after which to continue from an omitted hit. Nothing runs in between.
 
     This lets the search skip whole ranges: a schedule that fires every second has 86,400
@@ -52,28 +52,28 @@ def resume_ms(plan: Plan, moment: Zone, hit: Hit, hash_id: str) -> int:
         end_ms = blackout_end_ms(plan, hit.at_ms)
         if end_ms:
             return max(hit.at_ms, end_ms - 1)
-        upto_s = closes_at_s(plan.blackout_windows, moment, at_s)
+        upto_s = closes_at_s(plan.blackout_windows, tz, at_s)
     elif hit.reason == "excluded":
-        upto_s = _excluded_until_s(plan, moment, at_s, hash_id)
+        upto_s = _excluded_until_s(plan, tz, at_s, hash_id)
     elif hit.reason == "window":
-        upto_s = opens_at_s(plan.windows, moment, at_s) or 0
+        upto_s = opens_at_s(plan.windows, tz, at_s) or 0
     elif hit.reason == "holiday" and plan.on_holiday == "skip":
-        upto_s = moment.instant_s((moment.local_s(at_s) // DAY_S + 1) * DAY_S)
-        upto_s = min(upto_s, next(moment.stretches(at_s)).end_s)
+        upto_s = tz.instant_s((tz.local_s(at_s) // DAY_S + 1) * DAY_S)
+        upto_s = min(upto_s, next(tz.stretches(at_s)).end_s)
     return max(hit.at_ms, upto_s * 1000 - 1)
 
 
-def _excluded_until_s(plan: Plan, moment: Zone, at_s: int, hash_id: str) -> int:
+def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
     """Return the end of the consecutive local days that an exception excludes completely, or 0.
 
     Return 0 near a clock change, and if a run from another day could be moved into this one.
     """
     if plan.on_holiday not in ("run", "skip") or (plan.windows and plan.outside == "defer"):
         return 0
-    stretch = next(moment.stretches(at_s))
+    stretch = next(tz.stretches(at_s))
     day = (at_s + stretch.offset_s) // DAY_S
     from_s, until_s = day * DAY_S - stretch.offset_s, (day + 1) * DAY_S - stretch.offset_s
-    last = (next(moment.stretches(from_s - DAY_S)).end_s - until_s) // DAY_S + day - 1
+    last = (next(tz.stretches(from_s - DAY_S)).end_s - until_s) // DAY_S + day - 1
     exceptions = [parse(trigger.cron, hash_id) for trigger in plan.unless if trigger.cron]
     for exception in exceptions:
         if (
@@ -90,7 +90,8 @@ def _excluded_until_s(plan: Plan, moment: Zone, at_s: int, hash_id: str) -> int:
 
 
 def _covers(exception: Expression, trigger: Trigger, hash_id: str) -> bool:
-    """Whether the exception, on its days, matches every time of day that the trigger can match."""
+    """Return whether the exception, on its days, matches every time of day that the trigger can
+    match."""
     if trigger.cron:
         other = parse(trigger.cron, hash_id)
         return (
@@ -150,7 +151,7 @@ def walk(
 def walk_in_steps(
     plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars, *, jumps: bool = False
 ) -> Iterator[Occurrence | Omitted | None]:
-    """Like `walk`, but also yield None during long searches, so that other tasks can run.
+    """Iterate like `walk`, but also yield None during long searches, so that other tasks can run.
 
     Such a search happens for a run with jitter, which needs the time of the following run. With
     `jumps`, most omitted instants are skipped, and the walk ends if no run comes within
@@ -203,7 +204,7 @@ def next_occurrence(
 
 
 def may_omit(plan: Plan) -> bool:
-    """Whether the plan can omit instants that its triggers match."""
+    """Return whether the plan can omit instants that its triggers match."""
     return bool(
         plan.unless
         or plan.blackouts
@@ -250,7 +251,7 @@ def _previous(
     unbounded = structs.replace(plan, start_ms=0, end_ms=0, jitter_ms=0)
 
     def first_after(after_ms: int) -> Steps[int]:
-        """The first occurrence between `after_ms` and `nominal_ms`, or 0."""
+        """Return the first occurrence between `after_ms` and `nominal_ms`, or 0."""
         yield
         if may_omit(unbounded):
             key, holidays = _key(unbounded, schedule_id), named_days(plan, calendars)
@@ -302,7 +303,7 @@ def _search(
 ) -> Steps[Hit | None]:
     """Return the first hit that runs, or None if there is none up to `until_ms`."""
     engine = _engine(plan, hash_id, holidays)
-    moment = zone(plan.timezone)
+    tz = zone(plan.timezone)
     hits = _bounded(plan, engine, after_ms)
     for _ in range(steps_max):
         hit = next(hits, None)
@@ -310,7 +311,7 @@ def _search(
             return hit
         if hit.at_ms > until_ms:
             return None
-        from_ms = resume_ms(plan, moment, hit, hash_id)
+        from_ms = resume_ms(plan, tz, hit, hash_id)
         if from_ms > hit.at_ms:
             hits = _bounded(plan, engine, from_ms)
         yield
@@ -335,11 +336,11 @@ def _engine_of(plan: Plan, schedule_id: str, calendars: Calendars) -> Hits:
 
 @lru_cache(maxsize=CACHE_ENGINES_MAX)
 def _engine(plan: Plan, hash_id: str, holidays: frozenset[int]) -> Hits:
-    moment = zone(plan.timezone)
+    tz = zone(plan.timezone)
     hits = named(plan, hash_id)
-    hits = observed(plan, moment, holidays, hits)
-    hits = within(plan, moment, hits)
-    return outside_blackouts(plan, moment, hits)
+    hits = observed(plan, tz, holidays, hits)
+    hits = within(plan, tz, hits)
+    return outside_blackouts(plan, tz, hits)
 
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
@@ -405,12 +406,12 @@ def _following(
     return hit.at_ms if hit is not None else None
 
 
-def outside_blackouts(plan: Plan, moment: Zone, hits: Hits) -> Hits:
+def outside_blackouts(plan: Plan, tz: Zone, hits: Hits) -> Hits:
     """Wrap a source of hits so that hits inside a blackout are marked as omitted. A blackout is
     a period in which a schedule launches nothing, whatever its triggers say."""
     if not plan.blackouts and not plan.blackout_windows:
         return hits
-    return lambda after_ms: _mark_blackouts(plan, moment, hits(after_ms))
+    return lambda after_ms: _mark_blackouts(plan, tz, hits(after_ms))
 
 
 def blackout_end_ms(plan: Plan, at_ms: int) -> int:
@@ -419,16 +420,16 @@ def blackout_end_ms(plan: Plan, at_ms: int) -> int:
     return plan.blackouts[at - 1].until_ms if at and at_ms < plan.blackouts[at - 1].until_ms else 0
 
 
-def _mark_blackouts(plan: Plan, moment: Zone, hits: Iterator[Hit]) -> Iterator[Hit]:
+def _mark_blackouts(plan: Plan, tz: Zone, hits: Iterator[Hit]) -> Iterator[Hit]:
     for hit in hits:
-        text = "" if hit.reason else _blackout_text(plan, moment, hit.at_ms)
+        text = "" if hit.reason else _blackout_text(plan, tz, hit.at_ms)
         yield Hit(hit.at_ms, (), "blackout", text) if text else hit
 
 
-def _blackout_text(plan: Plan, moment: Zone, at_ms: int) -> str:
+def _blackout_text(plan: Plan, tz: Zone, at_ms: int) -> str:
     if until_ms := blackout_end_ms(plan, at_ms):
         return f"in a blackout until {local_text(until_ms, plan.timezone)}"
-    local_s = moment.local_s(at_ms // 1000)
+    local_s = tz.local_s(at_ms // 1000)
     if plan.blackout_windows and is_open(plan.blackout_windows, local_s):
         return f"{clock_text(local_s)} is in a daily blackout"
     return ""

@@ -73,7 +73,7 @@ class Change(NamedTuple):
         return bool(self.tzdata or self.cron or self.calendars)
 
     def concerns(self, plan: Plan) -> bool:
-        """Whether this change may move the plan's occurrences."""
+        """Return whether this change may move the plan's occurrences."""
         sources = (*plan.triggers, *plan.unless)
         return (
             (self.tzdata and plan.timezone != "UTC")

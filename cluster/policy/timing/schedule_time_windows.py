@@ -33,9 +33,9 @@ def next_opening_s(windows: tuple[Window, ...], local_s: int) -> int | None:
     return min((opening_s for opening_s in openings if opening_s > local_s), default=None)
 
 
-def opens_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int | None:
+def opens_at_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int | None:
     """Return the first instant after `at_s` at which a window opens or the clock jumps into one."""
-    for stretch in moment.stretches(at_s):
+    for stretch in tz.stretches(at_s):
         if stretch.start_s > at_s and is_open(windows, stretch.start_s + stretch.offset_s):
             return stretch.start_s
         opening_s = next_opening_s(windows, max(at_s, stretch.start_s) + stretch.offset_s)
@@ -46,13 +46,13 @@ def opens_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int | No
     return None
 
 
-def closes_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
+def closes_at_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
     """Return an instant up to which the time after `at_s` stays inside the windows.
 
     The result is conservative: it stops at a clock change, and at a closing that another window
     covers.
     """
-    stretch = next(moment.stretches(at_s))
+    stretch = next(tz.stretches(at_s))
     local_s = at_s + stretch.offset_s
     day, second = divmod(local_s, DAY_S)
     closings = [
@@ -63,9 +63,9 @@ def closes_at_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
     return min(max(closings, default=local_s) - stretch.offset_s, stretch.end_s)
 
 
-def closed_since_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
+def closed_since_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
     """Return the last closing of a window up to `at_s`. No older hit can still be deferred."""
-    local_s = moment.local_s(at_s)
+    local_s = tz.local_s(at_s)
     today = local_s // DAY_S
     closings = [
         day * DAY_S + window.end_s + (DAY_S if window.end_s <= window.start_s else 0)
@@ -74,24 +74,24 @@ def closed_since_s(windows: tuple[Window, ...], moment: Zone, at_s: int) -> int:
         if not window.weekdays or weekday(day) in window.weekdays
     ]
     for closing_s in sorted(closings, reverse=True):
-        closed_s = moment.instant_s(closing_s)
-        if closed_s <= at_s and is_open(windows, moment.local_s(closed_s - 1)):
+        closed_s = tz.instant_s(closing_s)
+        if closed_s <= at_s and is_open(windows, tz.local_s(closed_s - 1)):
             return closed_s
     return at_s - DAYS_AHEAD_MAX * DAY_S
 
 
-def within(plan: Plan, moment: Zone, hits: Hits) -> Hits:
+def within(plan: Plan, tz: Zone, hits: Hits) -> Hits:
     """Wrap a source of hits so that hits outside the windows are skipped or deferred."""
     if not plan.windows:
         return hits
     if plan.outside == "skip":
-        return lambda after_ms: _dropping(plan.windows, moment, hits(after_ms))
-    return lambda after_ms: _deferring(plan.windows, moment, hits, after_ms)
+        return lambda after_ms: _dropping(plan.windows, tz, hits(after_ms))
+    return lambda after_ms: _deferring(plan.windows, tz, hits, after_ms)
 
 
-def _dropping(windows: tuple[Window, ...], moment: Zone, hits: Iterator[Hit]) -> Iterator[Hit]:
+def _dropping(windows: tuple[Window, ...], tz: Zone, hits: Iterator[Hit]) -> Iterator[Hit]:
     for hit in hits:
-        local_s = moment.local_s(hit.at_ms // 1000)
+        local_s = tz.local_s(hit.at_ms // 1000)
         if hit.reason or is_open(windows, local_s):
             yield hit
         else:
@@ -99,20 +99,18 @@ def _dropping(windows: tuple[Window, ...], moment: Zone, hits: Iterator[Hit]) ->
             yield Hit(hit.at_ms, (), "window", text)
 
 
-def _deferring(
-    windows: tuple[Window, ...], moment: Zone, hits: Hits, after_ms: int
-) -> Iterator[Hit]:
+def _deferring(windows: tuple[Window, ...], tz: Zone, hits: Hits, after_ms: int) -> Iterator[Hit]:
     """Yield hits, deferring those outside the windows to the next opening.
 
     The walk starts at the last closing, because hits since then still wait. All hits that wait for
     the same opening become one occurrence.
     """
     from_ms = after_ms
-    if not is_open(windows, moment.local_s(after_ms // 1000)):
-        from_ms = min(from_ms, closed_since_s(windows, moment, after_ms // 1000) * 1000 - 1)
+    if not is_open(windows, tz.local_s(after_ms // 1000)):
+        from_ms = min(from_ms, closed_since_s(windows, tz, after_ms // 1000) * 1000 - 1)
     while True:
         for hit in hits(from_ms):
-            at_ms, note = _opening(windows, moment, hit)
+            at_ms, note = _opening(windows, tz, hit)
             if at_ms is None:
                 continue
             if note is None:
@@ -127,15 +125,15 @@ def _deferring(
             return
 
 
-def _opening(windows: tuple[Window, ...], moment: Zone, hit: Hit) -> tuple[int | None, Note | None]:
+def _opening(windows: tuple[Window, ...], tz: Zone, hit: Hit) -> tuple[int | None, Note | None]:
     """Return when a hit runs (None: never), with a note if it is deferred."""
-    local_s = moment.local_s(hit.at_ms // 1000)
+    local_s = tz.local_s(hit.at_ms // 1000)
     if hit.reason or is_open(windows, local_s):
         return hit.at_ms, None
-    runs_s = opens_at_s(windows, moment, hit.at_ms // 1000)
+    runs_s = opens_at_s(windows, tz, hit.at_ms // 1000)
     if runs_s is None:
         return None, None
-    opening_s = moment.local_s(runs_s)
+    opening_s = tz.local_s(runs_s)
     planned, opens = clock_text(local_s), clock_text(opening_s)
     if opening_s // DAY_S != local_s // DAY_S:
         planned, opens = f"{planned} on {day_text(local_s)}", f"{opens} on {day_text(opening_s)}"

@@ -15,7 +15,8 @@ Hits = Callable[[int], Iterator[Hit]]  # from an instant (exclusive) to the hits
 
 
 def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
-    """The first of anchor, anchor + every, anchor + 2 every ... strictly after `after_ms`."""
+    """Return the first of anchor, anchor + every, anchor + 2 every ... strictly after
+    `after_ms`."""
     if after_ms < anchor_ms:
         return anchor_ms
     return anchor_ms + ((after_ms - anchor_ms) // every_ms + 1) * every_ms
@@ -24,9 +25,9 @@ def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
 def named(plan: Plan, schedule_id: str) -> Hits:
     """Return the source of hits for a plan's triggers and exceptions. Raises TimingError for an
     invalid expression."""
-    moment = zone(plan.timezone)
-    sources = [_source(trigger, plan, moment, schedule_id) for trigger in plan.triggers]
-    exceptions = [_source(trigger, plan, moment, schedule_id) for trigger in plan.unless]
+    tz = zone(plan.timezone)
+    sources = [_source(trigger, plan, tz, schedule_id) for trigger in plan.triggers]
+    exceptions = [_source(trigger, plan, tz, schedule_id) for trigger in plan.unless]
     if len(sources) == 1 and not exceptions:
         return sources[0]
 
@@ -65,12 +66,12 @@ class _Excluded:
         return upcoming_ms == at_ms
 
 
-def _source(trigger: Trigger, plan: Plan, moment: Zone, schedule_id: str) -> Hits:
+def _source(trigger: Trigger, plan: Plan, tz: Zone, schedule_id: str) -> Hits:
     if trigger.cron:
         expression = parse(trigger.cron, schedule_id)
         real_time = expression.wildcard and not plan.dst_explicit
         rule = Rule(plan.gap, plan.repeat) if plan.dst_explicit else Rule(real_time=real_time)
-        return lambda after_ms: cron_hits(expression, moment, rule, after_ms)
+        return lambda after_ms: cron_hits(expression, tz, rule, after_ms)
     if trigger.every_ms:
         return lambda after_ms: _every(trigger.anchor_ms, trigger.every_ms, after_ms)
     return lambda after_ms: _at(trigger.at_ms, after_ms)

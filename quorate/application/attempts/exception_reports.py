@@ -55,7 +55,7 @@ def text_of(error: BaseException) -> str:
 
 
 def is_built_in(error: BaseException) -> bool:
-    """Whether a built-in task raised it, not a function of the user."""
+    """Returns whether a built-in task raised the exception, as opposed to a user's function."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
@@ -69,7 +69,7 @@ def type_name(error: BaseException) -> str:
 
 
 def is_postponed(error: BaseException) -> bool:
-    """Whether the exception defers the job (`RetryLater`) instead of failing it."""
+    """Returns whether the exception defers the job (`RetryLater`) instead of failing it."""
     return isinstance(error, RetryLater) or (
         isinstance(error, ReportedRemoteError) and error.postpones
     )
@@ -97,7 +97,7 @@ def retry_after_ms(error: BaseException) -> int | None:
 
 
 def short_traceback(error: BaseException) -> str:
-    """The end of the traceback, without the frames of this package at its beginning."""
+    """Returns the end of the traceback, without the frames of this package at its beginning."""
     return _formatted(error, -TRACEBACK_FRAMES)[:LOG_BYTES_MAX]
 
 

@@ -31,7 +31,7 @@ PASSED_ON_BY = ("outer", "waiter")  # Variables of the callbacks of `gather`, `s
 
 
 def may_be_awaited(task: Task) -> bool:
-    """False if `with_awaiters` would certainly find no other task."""
+    """Returns False if `with_awaiters` would certainly find no other task."""
     return bool(getattr(task, "_callbacks", None))
 
 
@@ -114,13 +114,15 @@ class _Waiter(Timer):
     """The timer of `asyncio.wait` or `wait_for`, which ends a future that the task awaits."""
 
     def __init__(self, waiter: asyncio.Future[None], handle: Any, awaited: Any) -> None:
-        """`awaited` is the future of a `wait_for`, and None for a `wait`."""
+        """Wraps an asyncio waiter and its timer. `awaited` is the future of a `wait_for`, and None
+        for a `wait`."""
         self.key = self._waiter = waiter
         self._awaited = awaited
         self._handle = handle
 
     def has_expired(self) -> bool:
-        """Always False for a `wait`, whose expiry only `watch` can tell from its normal end."""
+        """Returns whether the timer has expired. This is always False for a `wait`, whose expiry
+        only `watch` can distinguish from its normal end."""
         waiter, awaited = self._waiter, self._awaited
         if awaited is None or not waiter.done() or waiter.cancelled():
             return False
@@ -162,7 +164,7 @@ class Timers:
         return bool(self._waiters or self._paused)
 
     def around(self, task: Task) -> list[Timer]:
-        """The timers around the call that a suspended task awaits, the innermost first."""
+        """Returns the timers around the call that a suspended task awaits, the innermost first."""
         return self.of_tasks(with_awaiters(task))
 
     def of_tasks(self, tasks: Iterable[Task]) -> list[Timer]:
@@ -233,8 +235,8 @@ def hold(timers: Sequence[Timer], then: Callable[[], None]) -> None:
 
 
 def _is_outside_call(step: Any) -> bool:
-    """Whether the coroutine is outside the durable call. Timers inside it belong to the step or to
-    Quorate."""
+    """Returns whether the coroutine is outside the durable call. Timers inside it belong to the
+    step or to Quorate."""
     code = getattr(step, "cr_code", None)
     return step is not None and (code is None or not code.co_filename.startswith(HERE))
 

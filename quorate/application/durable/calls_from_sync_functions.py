@@ -53,7 +53,7 @@ def called_directly() -> Iterator[None]:
 
 
 def blocks_in_threads(kind: type[T]) -> type[T]:
-    """A class decorator that makes public coroutine methods block where no event loop runs. An
+    """Decorates a class so that its public coroutine methods block where no event loop runs. An
     instance must be a context, or hold one as `_calls`."""
     for name, method in list(vars(kind).items()):
         if inspect.iscoroutinefunction(method) and not name.startswith("_"):

@@ -79,7 +79,7 @@ def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bo
 
 
 def of_frame(frame: FrameType) -> tuple[bool, bool]:
-    """Like `on_stack`, for one frame, which may be suspended."""
+    """Does what `on_stack` does, for one frame, which may be suspended."""
     found, line = of_code(frame.f_code, frame.f_globals), frame.f_lineno
     if any(line in lines for lines in (*found.lines, *found.compensations)):
         return True, True
@@ -90,7 +90,8 @@ def of_frame(frame: FrameType) -> tuple[bool, bool]:
 
 
 def of_code(code: CodeType, names: Names | None = None) -> CleanUp:
-    """`names` are the globals of the code."""
+    """Returns the cached analysis of the code's clean-up blocks. `names` are the globals of the
+    code."""
     if (known := _known.get(id(code))) is None:
         if len(_known) >= CODES_MAX:
             _known.clear()
@@ -139,7 +140,8 @@ def _parse(code: CodeType) -> ast.stmt | None:
 
 
 def _scope(code: CodeType, names: Names) -> Names:
-    """The names that the code sees. Its variables hide globals, and their values are unknown."""
+    """Returns the names that the code sees. Its variables hide globals, and their values are
+    unknown."""
     variables = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars), UNKNOWN)
     return ChainMap(variables, names, vars(builtins))  # type: ignore[arg-type]
 
@@ -180,8 +182,8 @@ def _may_catch_cancellation(caught: ast.expr | None, scope: Names) -> bool:
 
 
 def _may_call(block: list[ast.stmt], code: CodeType, scope: Names) -> bool:
-    """Whether the block may make a durable call. Async code has to await something. Plain code has
-    to call something other than a library."""
+    """Returns whether the block may make a durable call. Async code has to await something. Plain
+    code has to call something other than a library."""
     nodes = [node for statement in block for node in ast.walk(statement)]
     if code.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR):
         return any(isinstance(node, ast.Await | ast.AsyncWith | ast.AsyncFor) for node in nodes)
@@ -203,8 +205,8 @@ def _passes_context(call: ast.Call) -> bool:
 
 
 def _is_of_library(called: Any, scope: Names) -> bool:
-    """Whether a function or class is built in, or belongs to an installed package other than that
-    of the code which uses it."""
+    """Returns whether a function or class is built in, or belongs to an installed package other
+    than that of the code which uses it."""
     module = inspect.getmodule(called)
     if module is None:
         return inspect.isbuiltin(called) or inspect.ismethoddescriptor(called)

@@ -328,8 +328,9 @@ class Calls:
     def inheriting(
         self, *, metadata: bool = True, keys: bool = False
     ) -> AbstractContextManager[None]:
-        """`with ctx.inheriting(keys=True):` says what the jobs of `ctx.call` inside the block take
-        over from this job. Outside of such a block they inherit the metadata, but not the keys."""
+        """Sets what the jobs of `ctx.call` inherit from this job inside a block, as in
+        `with ctx.inheriting(keys=True):`. Outside of such a block they inherit the metadata, but
+        not the keys."""
         from .child_calls import inheriting
 
         return inheriting(metadata=metadata, keys=keys)

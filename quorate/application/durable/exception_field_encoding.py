@@ -185,7 +185,8 @@ class Saver:
 
 
 def _fields_of(value: Any) -> dict[str, Any] | None:
-    """The fields of a dataclass, named tuple, msgspec struct, pydantic model or namespace."""
+    """Returns the fields of a dataclass, named tuple, msgspec struct, pydantic model or
+    namespace."""
     kind = type(value)
     if dataclasses.is_dataclass(kind):
         if not all(each.repr for each in dataclasses.fields(kind)):

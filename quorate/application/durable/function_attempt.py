@@ -151,10 +151,10 @@ class Function:
         async with self._poll_lock:
             # Earlier results, which a replay would deliver first too.
             before: list[asyncio.Future[None]] = []
-            for key, is_told in await self._journal.poll():
+            for key, is_external in await self._journal.poll():
                 if key in self._saving:
                     before.append(self._saving[key])
-                elif is_told:
+                elif is_external:
                     if before:
                         await asyncio.wait(before)
                     self.waits.wake(key)
@@ -197,8 +197,8 @@ class Function:
         return self._journal.ended_waits
 
     def silences(self, line: str = "") -> bool:
-        """Whether log output is suppressed because the function is replaying. A line after the last
-        saved step may be new, so it is held back until that is known."""
+        """Returns whether log output is suppressed because the function is replaying. A line after
+        the last saved step may be new, so it is held back until that is known."""
         if self._is_new or not (self._journal.seen > self._journal.inherited or self.expects_past):
             return False
         if line and self._journal.saved.keys() <= self._abandoned.keys():
@@ -229,7 +229,8 @@ class Function:
         return call
 
     def _expect_reaction(self) -> None:
-        """What the code does in the next few turns follows from its last call or result."""
+        """Treats what the code does in the next few event loop iterations as a reaction to its last
+        call or result."""
         if not self._turns_left:
             asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
         self._turns_left = TURNS_MAX
@@ -240,9 +241,10 @@ class Function:
             asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
 
     def _is_straight_line(self, step: _Call) -> bool:
-        """The fast path of a step in straight-line code: the main task makes it, nothing else is
-        open, and nothing is left of a replay, a race or a cancellation. Then `_enter`, `_take` and
-        `_prepare_new_work` would only note the task, which this method does instead.
+        """Returns whether a step can take the fast path for straight-line code: the main task makes
+        it, nothing else is open, and nothing is left of a replay, a race or a cancellation. Then
+        `_enter`, `_take` and `_prepare_new_work` would only note the task, which this method does
+        instead.
 
         Invariant: whatever makes one of those three act is tested here."""
         past, task = self._journal, self._watched_main
@@ -409,8 +411,9 @@ class Function:
             self._held.clear()
 
     async def _await_due_sleeps(self) -> None:
-        """A replay places a sleep whose end was not saved by the node's clock. So nothing may build
-        on a result while a sleep that may have been due before that result is still undecided."""
+        """Waits for the sleeps that may already be due. A replay places a sleep whose end was not
+        saved by the node's clock. So nothing may build on a result while a sleep that may have been
+        due before that result is still undecided."""
         now = self.store.time() + CLOCK_SECONDS
         due = [
             call.ended()
@@ -437,8 +440,8 @@ class Function:
             self._decide(UNPROMPTED, call).seconds = self._age
 
     def _may_have_raced(self, call: _Call) -> bool:
-        """Whether the code might not have made this call if another open call had ended first.
-        That is unlikely for a background task beside calls that the function is awaiting."""
+        """Returns whether the code might not have made this call if another open call had ended
+        first. That is unlikely for a background task beside calls that the function is awaiting."""
         if call.task is None or self._undecided or self._is_finishing:
             return False
         if self._timed and any(timer.has_expired() for timer, _ in self._timed.values()):
@@ -549,7 +552,8 @@ class Function:
             self._watched_main = task
 
     def _inspect_awaiter(self, call: _Call, awaiter: asyncio.Task[Any]) -> None:
-        """A call is clean-up if a `finally` block or the like awaits its task, as by `gather`."""
+        """Marks a call as clean-up if a `finally` block or the like awaits its task, for example
+        through `gather`."""
         for step in steps_of(awaiter):
             if frame := getattr(step, "cr_frame", None) or getattr(step, "ag_frame", None):
                 exists, is_running = cancel_handler_detection.of_frame(frame)
@@ -589,7 +593,8 @@ class Function:
                 self._timed.pop(timer.key, None)
 
     def _task_awaited(self, task: asyncio.Task[Any]) -> None:
-        """The code may wait for open calls under a new timer. It is suspended a turn later."""
+        """Schedules a search for new timers around the open calls. The awaiting code is suspended
+        only one event loop iteration later."""
         if self._open and not task.get_loop().is_closed():
             if not self._awaited:
                 task.get_loop().call_soon(self._find_new_timers, context=Variables())
@@ -622,7 +627,8 @@ class Function:
                 decision.after = min(decision.after, call.returned - 1)
 
     def _close_timers(self, call: _Call, *, has_returned: bool) -> None:
-        """The call has ended, and the tasks that await its task find that out a few turns later."""
+        """Releases the timers of an ended call after a delay, because the tasks that await it
+        notice its end a few event loop iterations later."""
         if has_returned:
             call.returned = self._received
             self._note_expired(call)
@@ -808,8 +814,9 @@ class Function:
             await self._give_back(begins_again=error is not None)
 
     async def _clean_up_branches(self) -> None:
-        """`gather` raises when its first branch has cleaned up, and `asyncio.wait` cancels none of
-        its tasks. So the branches that are left are cancelled here, and get time to clean up."""
+        """Cancels the remaining branches and gives them time to clean up. This is needed because
+        `gather` raises when its first branch has cleaned up, and `asyncio.wait` cancels none of its
+        tasks."""
         if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
             task.uncancel()
         while self._context.is_cleaning_up:
@@ -823,8 +830,8 @@ class Function:
             await asyncio.wait(branches)
 
     async def _finish_steps(self, *, has_failed: bool, gives_up: Callable[[], bool]) -> None:
-        """The function has returned or raised. Returns when its steps have ended and their results
-        are saved, so that no later attempt runs beside them. No further call begins meanwhile.
+        """Waits until the steps of a function that has returned or raised have ended and their
+        results are saved, so that no later attempt overlaps them. No further call begins meanwhile.
 
         When the attempt is stopped, the steps are stopped, too. A cancellation does not end this
         method unless `gives_up` says so."""
@@ -927,8 +934,9 @@ class Function:
                 threads.interrupt()
 
     async def _await_stopping_calls(self) -> None:
-        """The clean-up must not compensate for a called job that is still running. The function's
-        wait for that job is closed, so nothing reports its end, and this method polls."""
+        """Waits for the called jobs that are being stopped. The clean-up must not compensate for a
+        called job that is still running. The function's wait for that job is closed, so nothing
+        reports its end, and this method polls."""
         if closing := [self._lingering[key] for key in self._abandoned if key in self._lingering]:
             await asyncio.wait(closing)
         await self.poll()
@@ -966,8 +974,8 @@ class Function:
                 "pass to ctx.run()."
             )
         job = f"{self._context.job_id} {self._journal.created_at} {self._journal.restarts} "
-        told = job.encode() + self._journal.first_name(step.key)
-        return blake2b(told, digest_size=16).hexdigest()
+        identity = job.encode() + self._journal.first_name(step.key)
+        return blake2b(identity, digest_size=16).hexdigest()
 
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload
@@ -981,7 +989,8 @@ class Function:
         raise error
 
     def has_raised(self, error: BaseException) -> bool:
-        """Whether this is the final error of a step, so that retrying the job cannot help."""
+        """Returns whether this is the final error of a step, so that retrying the job cannot
+        help."""
         if isinstance(error, BaseExceptionGroup):
             return any(map(self.has_raised, error.exceptions))
         return any(error is each for each in self._failed)
@@ -1121,8 +1130,8 @@ class Function:
                 finally:
                     STEP.reset(token)
                 text = text_of(value, key)
-                if self._context.has_sent and (pieces := self._context.sending) is not None:
-                    await pieces.taken()  # A replay of the step sends no chunks.
+                if self._context.has_sent and (chunks := self._context.sending) is not None:
+                    await chunks.taken()  # A replay of the step sends no chunks.
                 if self._unanswered:
                     self._unanswered.discard(key)
                 await self.send_move(StepMove("completed", key, Raw(text), began, tries.seconds))
@@ -1180,7 +1189,7 @@ class Function:
         return await self.run(self.numbered(kind) if name is None else name, call, returns)
 
     def numbered(self, kind: Name) -> Name:
-        """The name of the next step of this kind. Calls inside a step are not counted."""
+        """Returns the name of the next step of this kind. Calls inside a step are not counted."""
         if STEP.get() is not None:
             return kind
         counted = names.key_of(kind)
@@ -1188,13 +1197,14 @@ class Function:
         return *(kind if isinstance(kind, tuple) else (kind,)), self._counts[counted]
 
     def has_saved(self, name: Name) -> bool:
-        """Whether an earlier attempt has saved this step, and the replay has not reached it."""
+        """Returns whether an earlier attempt has saved this step, and the replay has not reached
+        it."""
         return names.key_of(name) in self._journal.saved
 
     def has_continued_without(self, step: Name, wait: Name, found: StepView) -> bool:
-        """Whether an earlier attempt has certainly got this result of the wait, and has gone on
-        without beginning the step. Later steps do not prove that if the wait was cancelled, or if
-        they may belong to another branch."""
+        """Returns whether an earlier attempt has certainly got this result of the wait, and has
+        gone on without beginning the step. Later steps do not prove that if the wait was cancelled,
+        or if they may belong to another branch."""
         past, key = self._journal, names.key_of(step)
         if self._is_new or self._open or past.last_step <= found.number or key in past.saved:
             return False
@@ -1220,9 +1230,10 @@ class Function:
             self.send_in_background(StepMove("give_back", wait=message_id))
 
     async def _give_back(self, *, begins_again: bool) -> None:
-        """Messages that reached only cancelled receives become unread again, and such events are
-        kept for the next round. No replay follows that could take them over, because the function
-        has returned or begins again."""
+        """Gives back the messages and events of cancelled waits. Messages that reached only
+        cancelled receives become unread again, and such events are kept for the next round. No
+        replay follows that could take them over, because the function has returned or begins
+        again."""
         receives, self._receives = self._receives, {}
         if begins_again:
             receives |= self._event_waits
@@ -1251,18 +1262,19 @@ class Function:
                 f"ctx.patched({name!r}) was called inside a step. A step runs either the old or "
                 "the new code as a whole, so call ctx.patched() between steps."
             )
-        whole = ("patched", *(name if isinstance(name, tuple) else (name,)))
-        key = names.key_of(whole)
+        full_name = ("patched", *(name if isinstance(name, tuple) else (name,)))
+        key = names.key_of(full_name)
         if not self._knows_past:
             await self.read_journal()
         if key not in self._patches:
             self._patches[key] = key in self._journal.saved or not self._has_unreplayed_steps()
         if self._patches[key] and key not in self.used:
-            self._patches[key] = await self.value("patched", whole, lambda: True, bool)
+            self._patches[key] = await self.value("patched", full_name, lambda: True, bool)
         return self._patches[key]
 
     def _has_unreplayed_steps(self) -> bool:
-        """Whether earlier attempts have saved something that the replay has not reached yet."""
+        """Returns whether earlier attempts have saved something that the replay has not reached
+        yet."""
         past, reached = self._journal, self._received
         if self._is_new:
             return False
@@ -1358,8 +1370,9 @@ class Function:
         return await self._ended(call, due)
 
     async def _take_over(self, call: _Call, wanted: StepMove) -> StepView | None:
-        """A cancelled wait consumes nothing. If the cluster has given it an event all the same, the
-        next wait for that event gets it."""
+        """Returns an event that a cancelled wait has left for this wait, if any. A cancelled wait
+        consumes nothing. If the cluster has given it an event all the same, the next wait for that
+        event gets it."""
         if not wanted.events:
             return None
         saved, left = self._journal.saved, await self._cancelled_waits_for(wanted)
@@ -1470,7 +1483,7 @@ class _Call(msgspec.Struct, eq=False):
             self.runner.cancel()
 
     def close(self, kind: type[BaseException] | None) -> None:
-        """`kind` is the type of the exception that has ended the call."""
+        """Closes the call. `kind` is the type of the exception that has ended the call."""
         function = self._function
         del function._open[self]
         if function._sleeps:
@@ -1502,7 +1515,7 @@ def _completed(text: bytes, began: int) -> StepView:
 
 
 def _satisfies(found: StepView, wanted: StepMove) -> bool:
-    """Whether the record that ended one wait also satisfies the wait `wanted`."""
+    """Returns whether the record that ended one wait also satisfies the wait `wanted`."""
     kind = "message" if wanted.kind == "receive" else "event"
     return found.kind == kind and found.status == "completed" and found.event in wanted.events
 

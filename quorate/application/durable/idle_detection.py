@@ -157,7 +157,7 @@ def _awaited(task: Task) -> Any:
 
 
 def _is_known(future: Any, own: set[Any]) -> bool:
-    """Whether only the futures in `own` can complete this future."""
+    """Returns whether only the futures in `own` can complete this future."""
     if future in own or future.done():
         return True
     children = getattr(future, "_children", None)  # of `asyncio.gather`
@@ -258,7 +258,8 @@ def _referents(step: Any) -> list[Any]:
 
 
 def has_timer(held: Any, depth: int = 3) -> bool:
-    """Whether the object is a running timer, or an entered context manager that holds one."""
+    """Returns whether the object is a running timer, or an entered context manager that holds
+    one."""
     owner: Any = held.__self__ if isinstance(held, MethodType) else held
     if type(owner).__name__ == "TimerHandle":  # of asyncio or uvloop
         return not owner.cancelled()

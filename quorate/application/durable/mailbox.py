@@ -111,10 +111,10 @@ async def _step(function: Function, name: Name, move: StepMove) -> None:
     it."""
     move = msgspec.structs.replace(move, name=names.key_of(name), is_shown=True)
 
-    async def say(value: object) -> None:
+    async def send_value(value: object) -> None:
         await function.send_move(move, is_result=False)
 
-    await function.run(name, partial(say, None if move.value is UNSET else move.value), None)
+    await function.run(name, partial(send_value, None if move.value is UNSET else move.value), None)
 
 
 def _text(value: Any, step: Name) -> Raw:

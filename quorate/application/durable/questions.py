@@ -92,7 +92,7 @@ def _plain_schema(returns: Any) -> dict[str, Any]:
 
 
 def _has_any_time(kind: Any, seen: set[Any]) -> bool:
-    """Whether the type contains a datetime without `tz`, which the schema would show as any
+    """Returns whether the type contains a datetime without `tz`, which the schema would show as any
     string."""
     if isinstance(kind, msgspec.inspect.DateTimeType):
         return kind.tz is None

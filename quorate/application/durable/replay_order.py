@@ -130,7 +130,7 @@ class ReplayQueue:
         self._awaited = None
 
     def _expects(self, place: float) -> bool:
-        """Whether the code has yet to make a saved call that began before this position."""
+        """Returns whether the code has yet to make a saved call that began before this position."""
         if self._began is None:
             self._began = [(item.began, key) for key, item in self._saved.items()]
             heapify(self._began)

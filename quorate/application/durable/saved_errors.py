@@ -154,7 +154,8 @@ def _fields_of(error: BaseException) -> tuple[dict[str, Any], dict[str, Any], di
 
 
 def _is_data(base: type, name: str) -> bool:
-    """False for the parts of a group, and for the arbitrary object that lacked an attribute."""
+    """Returns whether the field is data to save. The parts of an exception group are not, nor is
+    the arbitrary object that lacked an attribute."""
     return base is not BaseExceptionGroup and (base, name) != (AttributeError, "obj")
 
 
@@ -169,7 +170,7 @@ def _fault(fault: Mapping[str, Any], saver: Saver) -> dict[str, Any]:
 
 
 def _is_of_pydantic(kind: type[BaseException]) -> bool:
-    """Whether this is pydantic's ValidationError, which has no ordinary constructor."""
+    """Returns whether this is pydantic's ValidationError, which has no ordinary constructor."""
     return kind.__module__.startswith("pydantic_core") and hasattr(kind, "from_exception_data")
 
 

@@ -195,7 +195,7 @@ class StepJournal:
         return self._renamed.get(key, key)
 
     def earlier_names(self, key: bytes) -> list[bytes]:
-        """The names that `ctx.renamed` has given for this step, the latest first."""
+        """Returns the names that `ctx.renamed` has given for this step, the latest first."""
         names = [key]
         while (before := self.first_names.get(names[-1], key)) not in names:
             names.append(before)
@@ -207,12 +207,12 @@ class StepJournal:
 
 
 def _is_open(item: StepView) -> bool:
-    """Whether the record is a wait that has yet to be ended from outside."""
+    """Returns whether the record is a wait that has yet to be ended from outside."""
     return item.status == "waiting" and item.kind != "sleep"
 
 
 def _is_external(item: StepView) -> bool:
-    """Whether the record was ended from outside, rather than by the function."""
+    """Returns whether the record was ended from outside, rather than by the function."""
     return item.kind not in ("step", "sleep", "clean_up") and item.status not in (
         "waiting",
         "missed",

@@ -33,15 +33,15 @@ def part(*names: Name) -> Iterator[None]:
 
 def key_of(name: Name) -> bytes:
     """Returns the step's key: its name, after the prefixes from `part`, as JSON."""
-    whole = name
+    full_name = name
     if parts := _PARTS.get():
-        whole = (*parts, *(name if isinstance(name, tuple) else (name,)))
-    if type(whole) is not int and not _is_name(whole):
+        full_name = (*parts, *(name if isinstance(name, tuple) else (name,)))
+    if type(full_name) is not int and not _is_name(full_name):
         raise StepNameError(
             "a step's name must be a non-empty string, an integer or a tuple of them, "
             f"not {name!r}. Name the step after the item that it processes"
         )
-    key = msgspec.json.encode(whole)
+    key = msgspec.json.encode(full_name)
     if len(key) > NAME_BYTES_MAX:
         raise StepNameError(
             f"the name of a step has {len(key)} bytes, but at most {NAME_BYTES_MAX} are allowed"

@@ -73,8 +73,8 @@ class Store(Protocol):
         return datetime.now(UTC)
 
     def is_held(self, asked_at: float | None = None) -> bool:
-        """Whether this attempt certainly still owns the job. `asked_at` is the time of a request in
-        which the cluster has confirmed that."""
+        """Returns whether this attempt certainly still owns the job. `asked_at` is the time of a
+        request in which the cluster has confirmed that."""
         return True
 
     def listen(self, listener: Callable[[], None]) -> None:

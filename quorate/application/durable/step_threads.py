@@ -83,7 +83,8 @@ STEP: ContextVar[StepThreads | None] = ContextVar("quorate_step", default=None)
 
 
 async def run_in_thread(function: Callable[[], Any]) -> Any:
-    """Like `asyncio.to_thread`. If it is cancelled, the step around it takes the thread over."""
+    """Runs a function in a thread, like `asyncio.to_thread`. If it is cancelled, the step around it
+    takes the thread over."""
     thread = StepThread(function)
     try:
         value, error = await asyncio.shield(thread.ended)

@@ -79,7 +79,7 @@ class ChunkBuffer:
     rest."""
 
     def __init__(self, attempt: int, notify: Callable[[ChunkBuffer], None]) -> None:
-        """`notify` is called, from any thread, when there are new chunks."""
+        """Creates the buffer. `notify` is called, from any thread, when there are new chunks."""
         self.is_over = False
         self.next_to_send = 1  # the number of the next chunk to send
         self._attempt = attempt

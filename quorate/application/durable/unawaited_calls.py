@@ -50,7 +50,8 @@ class UnawaitedCalls:
         return [c for c in calls if c.cr_frame and inspect.getcoroutinestate(c) == CORO_CREATED]
 
     def may_begin(self) -> bool:
-        """Whether a call has yet to start, for example in a task that was only just created."""
+        """Returns whether a call has yet to start, for example in a task that was only just
+        created."""
         return bool(self._left())
 
     def check(self) -> None:

@@ -71,7 +71,8 @@ def subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
     if missing and (look_up := getattr(kind, "__getattr__", None)) is not None:
 
         def __getattr__(self: Any, name: str) -> Any:
-            """The class forwards unknown names, perhaps to a field that is missing."""
+            """Looks up an unknown name as the class does, which may lead to a field that was not
+            saved."""
             if isinstance(field := members.get(name), Field):
                 raise field.at.error(field.reason)
             try:

@@ -104,7 +104,7 @@ class Waits:
             future.set_result(None)
 
     def is_all_waiting(self, others: Iterable[Waited]) -> bool:
-        """Whether only durable waits and these futures could make the function go on."""
+        """Returns whether only durable waits and these futures could make the function go on."""
         joined = self._context.joined()
         if joined is None or self._function.timers.are_hidden:
             return False

@@ -2,6 +2,9 @@
 the attachments of a saved mail.
 
 Files are read in the client. The cluster receives only dates, so it needs none of the libraries.
+
+Each format's reader produces `Event`s. `Wanted` selects the events that count as holidays, and
+`Found` holds the resulting dates. An unreadable file raises `CalendarRefused`.
 """
 
 from __future__ import annotations
@@ -152,8 +155,8 @@ def _why_none(events: list[Event], wanted: Wanted) -> str:
         known = _shown(name for event in events for name in event.categories)
         if not known:
             return f"--category {wanted.category}: the events of this file have no categories"
-        told = f"no event of category {wanted.category!r}"
-        return f"{told}{f' is named {wanted.only!r}' * bool(wanted.only)}: there are {known}"
+        message = f"no event of category {wanted.category!r}"
+        return f"{message}{f' is named {wanted.only!r}' * bool(wanted.only)}: there are {known}"
     return f"no event is named {wanted.only!r}: there are {_shown(each.label for each in events)}"
 
 

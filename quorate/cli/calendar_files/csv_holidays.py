@@ -119,8 +119,8 @@ def _is_date(cell: str) -> bool:
 
 
 def _columns_of(rows: Sequence[Row]) -> tuple[int, dict[str, int]]:
-    """The number of title and header rows, and the index of each known column. Without a header,
-    date columns are recognized by their values, and the first text column is the label."""
+    """Returns the number of title and header rows, and the index of each known column. Without a
+    header, date columns are recognized by their values, and the first text column is the label."""
     for place, (_, cells) in enumerate(rows):
         if any(map(_is_date, cells)):
             dated = [n for n, cell in enumerate(cells) if _is_date(cell)]
@@ -177,17 +177,17 @@ def _event(
     if ends == MIDNIGHT and last > first:  # The end is exclusive.
         last -= timedelta(days=1)
     is_all_day = _cell(cells, columns, "all_day").lower() in YES
-    is_whole = is_all_day or (
+    is_full_day = is_all_day or (
         begins in (None, MIDNIGHT) and (ends in (None, MIDNIGHT) or ends >= DAY_END)
     )
     if begins == ends == MIDNIGHT and end is not None and _date(end, order) == first:
-        is_whole = True  # Some programs write a single whole day like this.
+        is_full_day = True  # Some programs write a single whole day like this.
     categories = re.split(r"[;,]", _cell(cells, columns, "category"))
     return Event(
         one_line(_cell(cells, columns, "label" if "label" in columns else "description")),
         days_between(first, last),
         tuple(filter(None, map(one_line, categories))),
-        is_whole,
+        is_full_day,
     )
 
 

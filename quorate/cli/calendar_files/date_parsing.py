@@ -48,12 +48,12 @@ class Written(Struct, frozen=True):
     clock: time | None = None
 
     def is_open(self) -> bool:
-        """Whether the date is ambiguous: day first and month first give two different valid
+        """Returns whether the date is ambiguous: day first and month first give two different valid
         dates."""
         return not self.order and self.first != self.second and max(self.first, self.second) <= 12
 
     def hint(self) -> Order:
-        """The order that this date implies for the other dates in its file."""
+        """Returns the order that this date implies for the other dates in its file."""
         if self.order or max(self.first, self.second) <= 12:
             return ""
         return "dmy" if self.first > 12 else "mdy"

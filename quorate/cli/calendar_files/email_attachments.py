@@ -18,8 +18,8 @@ ENDINGS = (".ics", ".ical", ".vcs", ".csv")
 
 
 def parts_of(raw: bytes) -> list[tuple[bytes, str]]:
-    """The attached calendars, each with its declared character set. A file that is not a mail is
-    returned as the only part."""
+    """Returns the attached calendars, each with its declared character set. A file that is not a
+    mail is returned as the only part."""
     if _IS_MAIL.match(raw[:HEAD_BYTES]) is None:
         return [(raw, "")]
     message = message_from_bytes(raw, policy=policy.default)

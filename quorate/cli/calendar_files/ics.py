@@ -75,7 +75,8 @@ def events_of(
 
 
 def _components(text: str, zones: set[str]) -> list[Component]:
-    """The events of all calendars in the text. Adds the calendars' time zones to `zones`."""
+    """Returns the events of all calendars in the text. Adds the calendars' time zones to
+    `zones`."""
     from icalendar import Calendar
 
     text = re.sub(r"\r\n?", "\n", text)
@@ -120,10 +121,10 @@ def _plain(found: re.Match[str]) -> str:
 
 
 def _fault(event: Component) -> str:
-    """Why the event's days cannot be determined, or an empty string."""
-    for name, told in event.errors:
+    """Returns why the event's days cannot be determined, or an empty string."""
+    for name, message in event.errors:
         if name in TIMES:
-            return f"{name} cannot be read ({told}): write 20261225"
+            return f"{name} cannot be read ({message}): write 20261225"
     if "DTSTART" not in event:
         return "the event has no DTSTART"
     for rule in _rules(event):
@@ -142,7 +143,7 @@ def _is_endless(event: Component) -> bool:
 
 
 def _zone(name: str) -> tzinfo | None:
-    """The zone with this IANA or Windows name, or None if the name is unknown."""
+    """Returns the zone with this IANA or Windows name, or None if the name is unknown."""
     from icalendar.timezone import tzp
 
     return tzp.timezone(name) if name else None
@@ -155,47 +156,49 @@ def _event(
     if str(event.get("STATUS", "")).upper() == "CANCELLED":
         return
     label = one_line(event.get("SUMMARY", ""))
-    first: Any = _moment(event, "DTSTART")
-    end: Any = _moment(event, "DTEND") if "DTEND" in event else first
-    is_whole = True
+    first: Any = _date_or_time(event, "DTSTART")
+    end: Any = _date_or_time(event, "DTEND") if "DTEND" in event else first
+    is_full_day = True
     if isinstance(first, datetime):
         if not part_days and _is_utc(first) and _is_utc(end) and end - first < PART_OF_A_DAY:
             zone = zone or UTC  # The event is left out in any time zone.
         first, end = (_local(each, own_zone, zone, label) for each in (first, end))
-        is_whole = first.time() == time() and (end.time() == time() or end.time() >= DAY_END)
-        is_whole = is_whole and end > first
+        is_full_day = first.time() == time() and (end.time() == time() or end.time() >= DAY_END)
+        is_full_day = is_full_day and end > first
         first, end = first.date(), (end - timedelta(microseconds=1) * (end > first)).date()
     elif end > first:  # The end date is exclusive.
         end -= timedelta(days=1)
-    yield Event(label, days_between(first, max(first, end)), _categories(event), is_whole)
+    yield Event(label, days_between(first, max(first, end)), _categories(event), is_full_day)
 
 
-def _moment(event: Component, name: str) -> Any:
+def _date_or_time(event: Component, name: str) -> Any:
     found: Any = event[name]
     return found.dt
 
 
-def _local(moment: datetime, own_zone: tzinfo | None, zone: tzinfo | None, label: str) -> datetime:
-    """The local time in the zone that the user, the event or the file names."""
-    if moment.tzinfo is None:
-        return moment
-    if own_zone is None and moment.utcoffset() == timedelta() and _is_utc(moment):
+def _local(
+    timestamp: datetime, own_zone: tzinfo | None, zone: tzinfo | None, label: str
+) -> datetime:
+    """Returns the local time in the zone that the user, the event or the file names."""
+    if timestamp.tzinfo is None:
+        return timestamp
+    if own_zone is None and timestamp.utcoffset() == timedelta() and _is_utc(timestamp):
         if zone is None:
             raise CalendarRefused(
-                f"{label or 'a calendar entry'} begins at {moment:%Y-%m-%d %H:%M} UTC, so the "
+                f"{label or 'a calendar entry'} begins at {timestamp:%Y-%m-%d %H:%M} UTC, so the "
                 "date of this holiday depends on the time zone: pass yours, e.g. --timezone "
                 "Europe/Berlin"
             )
         own_zone = zone
-    return (moment.astimezone(own_zone) if own_zone else moment).replace(tzinfo=None)
+    return (timestamp.astimezone(own_zone) if own_zone else timestamp).replace(tzinfo=None)
 
 
-def _is_utc(moment: datetime) -> bool:
-    return moment.tzinfo is UTC or str(moment.tzinfo) in ("UTC", "Etc/UTC")
+def _is_utc(timestamp: datetime) -> bool:
+    return timestamp.tzinfo is UTC or str(timestamp.tzinfo) in ("UTC", "Etc/UTC")
 
 
 def _categories(event: Component) -> tuple[str, ...]:
-    """Categories may be listed in one line or in several lines."""
+    """Returns the event's categories, which may be listed in one line or in several."""
     found = event.get("CATEGORIES", [])
     lines = found if isinstance(found, list) else [found]
     return tuple(one_line(each) for line in lines for each in getattr(line, "cats", [line]))

@@ -219,7 +219,7 @@ class Actuator:
         self._target_s = target_seconds
         self._worker_slots = worker_slots
         self._every_s = every_seconds
-        self._turns = PoolLocks(client, every_seconds)
+        self._pool_locks = PoolLocks(client, every_seconds)
         self._seen: set[str] = set()  # Pools that the cluster has reported.
         self._sizes: dict[str, Size] = {}
         self._fitting: dict[str, asyncio.Task[None]] = {}
@@ -236,7 +236,7 @@ class Actuator:
             for task in self._fitting.values():
                 task.cancel()
             await asyncio.gather(*self._fitting.values(), return_exceptions=True)
-            await self._turns.leave()
+            await self._pool_locks.leave()
 
     async def poll(self) -> None:
         """Checks all pools once and resizes them concurrently. A resize that outlasts the polling
@@ -247,7 +247,7 @@ class Actuator:
                 continue
             view = self._with_minimum(found)
             name = view.pool
-            is_ours = await self._turns.is_ours(name)
+            is_ours = await self._pool_locks.is_ours(name)
             workers = self._size(view, is_ours)
             if is_ours and (name not in self._fitting or self._fitting[name].done()):
                 self._fitting[name] = asyncio.create_task(self._fit(view, workers))

@@ -251,7 +251,7 @@ async def _act_on_all(
     verb: str,
     chosen: dict[str, Any],
     result: dict[str, Any],
-    tell: Callable[[int], None],
+    report_progress: Callable[[int], None],
 ) -> None:
     """Cancels or retries all matching jobs, up to ten thousand per request. Records the count and
     the undo id in `result`."""
@@ -267,7 +267,7 @@ async def _act_on_all(
         result["count"] += done
         if answer.get("undo"):
             result.setdefault("undo", answer["undo"])
-        tell(result["count"])
+        report_progress(result["count"])
         # A refused cancellation no longer matches, but a refused dead letter would match again.
         more = answer["more"] and (done > 0 or verb == "cancel")
         if answer["more"] and not more:
@@ -325,9 +325,11 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
             return 0 if args.dry_run else 1
     if wanted:
         result: dict[str, Any] = {"count": 0}
-        with progress(lambda: undo_hint_after_interrupt(result.get("undo"))) as tell:
+        with progress(lambda: undo_hint_after_interrupt(result.get("undo"))) as report_progress:
             chosen = {"filter": wanted, **steps.failed_steps_of(args)}
-            with_client(args, lambda client: _act_on_all(client, verb, chosen, result, tell))
+            with_client(
+                args, lambda client: _act_on_all(client, verb, chosen, result, report_progress)
+            )
         print_done(
             args,
             f"{past} {counted(result['count'], 'job')}{bulk_undo_hint(args, result.get('undo'))}",

@@ -277,7 +277,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
     app = _application(args, nodes)
     forks = app is not None and _prepare(app, _flags(args, queues))
-    said = _settings(args, app)
+    overrides = _settings(args, app)
     labels = pairs_of(args.label, "--label", "zone=eu")
     resources = amounts_of(args.resource)
     asked = {
@@ -292,10 +292,12 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
             worker = Worker(
                 app,
                 nodes=nodes,
-                slots=said.slots,
-                processes=said.processes,
-                process_jobs_max=1000 if said.process_jobs_max is None else said.process_jobs_max,
-                process_memory_max=said.process_memory_max or 0,
+                slots=overrides.slots,
+                processes=overrides.processes,
+                process_jobs_max=1000
+                if overrides.process_jobs_max is None
+                else overrides.process_jobs_max,
+                process_memory_max=overrides.process_memory_max or 0,
                 log_prints=args.log_prints,
                 limits=JobLimits(
                     args.job_memory_max,
@@ -315,7 +317,9 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                 resources=resources,
                 **_price_arguments(args),
                 protocol=args.protocol,
-                grace=DEFAULT_GRACE_SECONDS if said.grace_seconds is None else said.grace_seconds,
+                grace=DEFAULT_GRACE_SECONDS
+                if overrides.grace_seconds is None
+                else overrides.grace_seconds,
                 large_outputs=args.large_outputs,
             )
         except ValueError as error:
@@ -340,7 +344,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
 
     gc.collect()
     gc.freeze()  # Imported objects stay alive, so the collector need not scan them again.
-    fork_server = _fork_server(args) if forks and said.processes else None
+    fork_server = _fork_server(args) if forks and overrides.processes else None
     try:
         _run_fast(main())
     except WorkerAborted as error:
@@ -405,10 +409,10 @@ def _settings(args: argparse.Namespace, app: Scheduler | None) -> WorkerDefaults
 
     wanted = WorkerDefaults() if app is None else app.worker_defaults
     names = WorkerDefaults.__struct_fields__
-    said = {name: value for name in names if (value := getattr(args, name)) is not None}
-    if said.keys() & {"slots", "processes"}:  # Either flag overrides both defaults.
+    overrides = {name: value for name in names if (value := getattr(args, name)) is not None}
+    if overrides.keys() & {"slots", "processes"}:  # Either flag overrides both defaults.
         wanted = replace(wanted, slots=None, processes=None)
-    return replace(wanted, **said)
+    return replace(wanted, **overrides)
 
 
 @asynccontextmanager

@@ -82,10 +82,10 @@ def _of_table(path: str, content: dict[str, Any]) -> Any:
                 f"`{SEVERAL}`"
             )
         return [content]
-    if beside := [name for name in content if name != SEVERAL]:
+    if other_keys := [name for name in content if name != SEVERAL]:
         raise UsageError(
-            f"{path}: `{beside[0]}` is outside `{SEVERAL}` and would be ignored: "
-            + (f"name it `{SEVERAL}`" if beside[0] in nested else "write it into each schedule")
+            f"{path}: `{other_keys[0]}` is outside `{SEVERAL}` and would be ignored: "
+            + (f"name it `{SEVERAL}`" if other_keys[0] in nested else "write it into each schedule")
         )
     return content[SEVERAL]
 

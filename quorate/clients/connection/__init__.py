@@ -1,5 +1,6 @@
 """The parts below `Transport`: node addresses, credentials, connections and retry times.
 
-`Addresses` chooses a node. `Line` holds the connections of an event loop, and `Sockets` those of
-blocking calls. `sync_async_bridge` explains how both kinds of client share one implementation.
+`Addresses` chooses a node. `LoopConnections` holds the connections of an event loop, and
+`SocketPool` those of blocking calls. `sync_async_bridge` explains how both kinds of client share
+one implementation.
 """

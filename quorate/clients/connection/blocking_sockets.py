@@ -56,8 +56,8 @@ class Connection:
             self._poll.register(opened, select.POLLIN)
 
     def is_usable(self, now: float) -> bool:
-        """False if the peer has closed the idle connection. A request that was sent over it would
-        fail in a way that leaves its outcome unknown."""
+        """Returns False if the peer has closed the idle connection. A request that was sent over it
+        would fail in a way that leaves its outcome unknown."""
         if now - self.used_at > IDLE_SECONDS:
             return False
         if self._poll is None:

@@ -60,9 +60,9 @@ class FastConnection(asyncio.Protocol):
         finally:
             self._answer = None
 
-    def _set_timer(self, moment: float) -> None:
+    def _set_timer(self, deadline: float) -> None:
         self._cancel_timer()
-        self._timer = asyncio.get_running_loop().call_at(moment, self._end_if_late)
+        self._timer = asyncio.get_running_loop().call_at(deadline, self._end_if_late)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:

@@ -104,7 +104,7 @@ origin_of = lru_cache(maxsize=256)(Origin)
 
 
 def target_of(path: str, query: Mapping[str, Any]) -> str:
-    """The path and query string of a request."""
+    """Returns the path and query string of a request."""
     if _needs_quoting(path):
         path = quote(path, safe="/%?&=:@+,")
     if not query:

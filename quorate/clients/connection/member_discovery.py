@@ -44,8 +44,8 @@ _FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError)
 async def read_view(answer: aiohttp.ClientResponse) -> bytes:
     """Reads the body of a response about the cluster. Raises ValueError if it is too long."""
     view = bytearray()
-    async for piece in answer.content.iter_chunked(1 << 16):
-        view += piece
+    async for chunk in answer.content.iter_chunked(1 << 16):
+        view += chunk
         if len(view) > VIEW_BYTES_MAX:
             raise ValueError(
                 f"the node's description of the cluster is more than {VIEW_BYTES_MAX} bytes long"

@@ -26,7 +26,8 @@ class LoopConnections:
         credentials: Credentials,
         following: DiscoveryTask | None,
     ) -> None:
-        """`session` must already have the middleware that adds the credentials."""
+        """Sets up the connections. `session` must already have the middleware that adds the
+        credentials."""
         self.session = session
         self._fast = FastConnectionPool(credentials)
         self._following = following

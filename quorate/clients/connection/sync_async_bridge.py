@@ -29,17 +29,19 @@ RUNNER: ContextVar[Runner | None] = ContextVar("quorate_runner", default=None)
 
 
 def is_blocking() -> bool:
-    """Whether the current coroutine runs in its caller's thread, without an event loop."""
+    """Returns whether the current coroutine runs in its caller's thread, without an event loop."""
     return RUNNER.get() is not None
 
 
 def now() -> float:
-    """Monotonic seconds. On an event loop this is the loop's clock, which tests may simulate."""
+    """Returns the monotonic time in seconds. On an event loop this is the loop's clock, which tests
+    may simulate."""
     return time.monotonic() if RUNNER.get() is not None else asyncio.get_running_loop().time()
 
 
 async def sleep(seconds: float) -> None:
-    """Like `asyncio.sleep`. A blocking call raises ClosedMeanwhile if its client is closed."""
+    """Sleeps like `asyncio.sleep`. A blocking call raises ClosedMeanwhile if its client is
+    closed."""
     runner = RUNNER.get()
     if runner is None:
         await asyncio.sleep(seconds)

@@ -89,8 +89,8 @@ class DebugBundles:
         try:
             async with self._transport.session().get(node.url + path, timeout=timeout) as answer:
                 body = bytearray()
-                async for piece in answer.content.iter_chunked(1 << 16):
-                    body += piece[: ANSWER_BYTES_MAX - len(body)]
+                async for chunk in answer.content.iter_chunked(1 << 16):
+                    body += chunk[: ANSWER_BYTES_MAX - len(body)]
                     if len(body) >= ANSWER_BYTES_MAX:
                         node.troubles[name] = f"cut at {ANSWER_BYTES_MAX} bytes"
                         break
@@ -103,7 +103,7 @@ class DebugBundles:
 
 
 def _members(node: NodeFiles) -> list[str]:
-    """The addresses of all members' APIs, as this node knows them."""
+    """Returns the addresses of all members' APIs, as this node knows them."""
     with contextlib.suppress(msgspec.MsgspecError, KeyError, TypeError, AttributeError):
         view = msgspec.json.decode(node.answers["cluster.json"])
         return [str(m["http"]).rstrip("/") for m in view["members"] if m.get("http")]

@@ -48,10 +48,10 @@ class _Deduplicator:
     def read(self, kind: str, data: bytes) -> JobEvent | None:
         """Decodes an event. Returns None for a duplicate or an unknown kind."""
         if kind == "log":
-            said = msgspec.json.decode(data, type=dict[str, Any])
-            attempt = int(said["attempt"])
+            fields = msgspec.json.decode(data, type=dict[str, Any])
+            attempt = int(fields["attempt"])
             here = self._here.get(attempt, "")
-            now = f"{here}\n{said['text']}" if here else str(said["text"])
+            now = f"{here}\n{fields['text']}" if here else str(fields["text"])
             before, self._here[attempt] = self._texts.get(attempt, ""), now
             text = added(before, now).removeprefix("\n")
             if not text:
@@ -95,7 +95,7 @@ async def events_of(
     """Yields (kind, data) for each server-sent event of a job up to "end", and CONNECTED before
     each connection attempt. A connection resumes after `seen` if given, and otherwise replays all
     events. Raises NotFound, or Unavailable after a long outage."""
-    heard_at = time.monotonic()
+    contact_at = time.monotonic()
     path = f"/v1/jobs/{quote(job_id, safe='')}/events{query}"
     timeout = aiohttp.ClientTimeout(
         total=None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=SILENT_SECONDS
@@ -104,7 +104,7 @@ async def events_of(
         yield CONNECTED, b""
         node, trouble = transport.node, ""
         headers = {"Last-Event-ID": seen.last_id} if seen is not None and seen.last_id else None
-        is_heard = False
+        has_received = False
         try:
             async with transport.session().get(
                 node + path, timeout=timeout, headers=headers
@@ -114,7 +114,7 @@ async def events_of(
                     if not isinstance(error, Unavailable):
                         raise error
                     trouble = str(error)
-                is_heard = answer.status < 400
+                has_received = answer.status < 400
                 async for kind, data, id_ in events_in(answer.content):
                     if seen is not None:
                         seen.last_id = id_
@@ -124,12 +124,12 @@ async def events_of(
                         return
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             trouble = f"{node}: {str(error) or type(error).__name__}"
-        if is_heard:
-            heard_at = time.monotonic()
+        if has_received:
+            contact_at = time.monotonic()
         if trouble:
             transport.leave(node)
-            patience_seconds = max(RECONNECT_TIMEOUT_SECONDS, transport.retry_seconds or 0.0)
-            if time.monotonic() - heard_at > patience_seconds:
+            reconnect_seconds = max(RECONNECT_TIMEOUT_SECONDS, transport.retry_seconds or 0.0)
+            if time.monotonic() - contact_at > reconnect_seconds:
                 raise Unavailable(trouble)
         await transport.pause(PAUSE_SECONDS, trouble)
 
@@ -138,8 +138,8 @@ async def events_in(content: aiohttp.StreamReader) -> AsyncIterator[tuple[str, b
     """Parses server-sent events into (kind, data, id). An empty kind only advances the id."""
     rest = b""
     async for chunk in content.iter_any():
-        *whole, rest = (rest + chunk).split(b"\n\n")
-        for text in whole:
+        *complete, rest = (rest + chunk).split(b"\n\n")
+        for text in complete:
             kind, data, id_ = b"", b"{}", None
             for line in text.split(b"\n"):
                 if line.startswith(b"data: "):

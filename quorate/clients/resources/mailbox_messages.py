@@ -208,9 +208,9 @@ class Messages(Resource[MessageView]):
     async def state(
         self, of: Address, name: str, returns: Any = Any, *, wait: Duration | None = 0
     ) -> Any:
-        """The latest value that the function has published under this name. It needs no worker.
-        Returns None if there is no value after `wait`, or if the job has ended without one. With
-        `wait=None` there is no time limit."""
+        """Returns the latest value that the function has published under this name. It needs no
+        worker. Returns None if there is no value after `wait`, or if the job has ended without one.
+        With `wait=None` there is no time limit."""
         view = await self.published(of, name, wait=wait)
         if view.published_at is None:
             return None
@@ -233,13 +233,13 @@ class Messages(Resource[MessageView]):
     async def iterate(
         self, of: Address, *, status: Literal["unread", "received"] | None = None
     ) -> AsyncIterator[MessageView]:
-        """The messages in the mailbox of a job, oldest first."""
+        """Yields the messages in the mailbox of a job, oldest first."""
         path = path_of("jobs", await self._job_id(of), "messages")
         async for view in items_of(self._transport, path, Page[MessageView], status=status):
             yield view
 
     async def undelivered(self) -> AsyncIterator[MessageView]:
-        """The messages whose jobs have ended without receiving them, oldest first."""
+        """Yields the messages whose jobs have ended without receiving them, oldest first."""
         async for view in items_of(self._transport, "/v1/messages/undelivered", Page[MessageView]):
             yield view
 

@@ -27,15 +27,15 @@ def forms_of(secret: str) -> Iterator[str]:
     """Yields the strings to mask for a secret, possibly with duplicates. Each has at least
     FRAGMENT_CHARACTERS characters."""
     for text in (secret, *_texts_in(secret)):
-        for whole in {
+        for variant in {
             text,
             text.replace("\\n", "\n"),
         }:  # Environment variables often hold escaped line breaks.
-            lines = whole.splitlines()
-            for part in (whole, *lines) if len(lines) > 1 else (whole,):
+            lines = variant.splitlines()
+            for part in (variant, *lines) if len(lines) > 1 else (variant,):
                 if len(part) >= FRAGMENT_CHARACTERS:
                     yield from _written(part)
-            yield from _as_base64(whole)
+            yield from _as_base64(variant)
 
 
 def _texts_in(secret: str) -> Iterator[str]:

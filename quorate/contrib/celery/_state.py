@@ -9,7 +9,7 @@ from .request import current
 
 
 def get_current_task() -> Task | None:
-    """The task that runs in this thread."""
+    """Returns the task that runs in this thread."""
     found = current()
     return found[0] if found else None
 

@@ -62,9 +62,9 @@ def specs_of(app: Celery) -> list[ScheduleSpec]:
 
 def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
     try:
-        if strange := entry.keys() - FIELDS:
+        if unknown := entry.keys() - FIELDS:
             raise ImproperlyConfigured(
-                f"unknown field {', '.join(map(str, sorted(strange)))}. An entry of beat_schedule "
+                f"unknown field {', '.join(map(str, sorted(unknown)))}. An entry of beat_schedule "
                 f"can have {', '.join(sorted(FIELDS))}"
             )
         if refused := UNSUPPORTED & {*(entry.get("options") or ())}:

@@ -184,8 +184,8 @@ class Signature(dict[str, Any]):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the task function in this process."""
-        whole = self.clone(args, kwargs)
-        return whole.type(*whole.args, **whole.kwargs)
+        bound = self.clone(args, kwargs)
+        return bound.type(*bound.args, **bound.kwargs)
 
     def delay(self, *args: Any, **kwargs: Any) -> Any:
         return self.apply_async(args, kwargs)
@@ -249,7 +249,7 @@ def _copy_step(node: Signature) -> Signature:
 
 
 def listed(links: Any) -> list[Any]:
-    """Options such as `link` take one signature or several."""
+    """Returns the value as a list. Options such as `link` take one signature or several."""
     if not links:
         return []
     return list(links) if isinstance(links, (list, tuple)) else [links]
@@ -384,7 +384,7 @@ class chain(_Several):
         return made
 
     def _assign_ids(self, wanted: str | None) -> None:
-        """A chain has the id of its last task."""
+        """Assigns task ids. A chain has the id of its last task."""
         self._assign_member_ids(self.id or wanted)
         ids = [each.id for each in self.tasks if not is_empty(each)]
         super()._assign_ids(ids[-1] if ids else wanted)
@@ -425,13 +425,13 @@ class group(_Several):
             each.set_immutable(immutable)
 
     def link(self, callback: Any) -> Any:
-        """As in Celery, the callback follows the first task only and gets no result. Use a chord
-        to wait for all tasks."""
+        """Adds a callback. As in Celery, the callback follows the first task only and gets no
+        result. Use a chord to wait for all tasks."""
         self.kwargs["tasks"][0] = first = self.tasks[0].clone()
         return first.link(signature(callback).clone().set(immutable=True))
 
     def link_error(self, errback: Any) -> Any:
-        """The errback is called once for each task that fails."""
+        """Adds an errback, which is called once for each task that fails."""
         return tuple(each.link_error(errback) for each in self.tasks)
 
     def __iter__(self) -> Iterator[Any]:
@@ -477,7 +477,7 @@ class chord(_Several):
         self.kwargs["body"] = maybe_signature(body, self._app)
 
     def _assign_ids(self, wanted: str | None) -> None:
-        """A chord has the id of its body."""
+        """Assigns task ids. A chord has the id of its body."""
         self._assign_member_ids()
         self.options.setdefault("header_id", uuid())
         if self.body is not None:
@@ -490,10 +490,10 @@ class chord(_Several):
 
     def __call__(self, body: Any = None, **options: Any) -> Any:
         """Sends the chord and returns the result of its body."""
-        whole = self.clone(**options)
+        bound = self.clone(**options)
         if body is not None:
-            whole.body = body
-        return whole.apply_async()
+            bound.body = body
+        return bound.apply_async()
 
     def link(self, callback: Any) -> Any:
         return self._body().link(callback)
@@ -525,7 +525,7 @@ def _header_members(header: Any, app: Celery | None) -> list[Signature]:
 
 
 def _can_run_alone(node: Signature) -> bool:
-    """Whether the task has all its arguments without the result of a previous task."""
+    """Returns whether the task has all its arguments without the result of a previous task."""
     try:
         node.type.check_arguments(node.args, node.kwargs)
     except TypeError:
@@ -536,12 +536,13 @@ def _can_run_alone(node: Signature) -> bool:
 
 
 def xmap(task: Any, it: Iterable[Any], app: Celery | None = None, **options: Any) -> Signature:
-    """One job that calls the task for each item."""
+    """Returns the signature of one job that calls the task for each item."""
     return Signature(MAP, (), {"task": task, "it": list(it)}, options, immutable=True, app=app)
 
 
 def xstarmap(task: Any, it: Iterable[Any], app: Celery | None = None, **options: Any) -> Signature:
-    """One job that calls the task for each item, with the item as its argument list."""
+    """Returns the signature of one job that calls the task for each item, with the item as its
+    argument list."""
     return Signature(STARMAP, (), {"task": task, "it": list(it)}, options, immutable=True, app=app)
 
 

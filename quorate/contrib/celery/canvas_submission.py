@@ -98,7 +98,8 @@ def _check(app: Celery, plan: Plan, *, is_part: bool = False) -> None:
 
 
 def _is_plain(plan: Plan) -> bool:
-    """Whether the plan is one task or a group of single tasks, which is submitted at once."""
+    """Returns whether the plan is one task or a group of single tasks, which is submitted at
+    once."""
     if len(plan) != 1:
         return False
     return not isinstance(plan[0], group) or not any(isinstance(each, chain) for each in plan[0])
@@ -177,7 +178,8 @@ class Sender:
         return Message()
 
     def _claim(self, name: str, task_id: str) -> None:
-        """An id that names an earlier job needs a record, so that lookups find the new job."""
+        """Validates and claims a task id that the caller chose. An id that names an earlier job
+        needs a record, so that lookups find the new job."""
         if task_id.isdecimal():
             raise ValueError(
                 f"task {name}: a task_id that has only digits is not supported, because it could "
@@ -228,7 +230,7 @@ class Sender:
             raise
 
     def _will_resend(self, error: Exception) -> bool:
-        """Whether the same jobs will be submitted again after this error."""
+        """Returns whether the same jobs will be submitted again after this error."""
         return False
 
     def add_unlock(self, message: Message, job_ids: list[str]) -> None:
@@ -239,7 +241,8 @@ class Sender:
         self._flush()
 
     def _queue_of(self, plan: Plan) -> str:
-        """Internal jobs go to the queue of a task, because a worker is sure to serve that one."""
+        """Returns the queue for an internal job. Internal jobs go to the queue of a task, because a
+        worker is sure to serve that one."""
         first = next(plans.tasks_in(plan), Signature(ACCUMULATE))
         return str(options_of(self.app, first)["queue"])
 
@@ -273,7 +276,8 @@ class Sender:
 
 
 def accumulate(queue: str) -> Signature:
-    """A task that returns the results of a group, for places that need exactly one result."""
+    """Returns a task that returns the results of a group, for places that need exactly one
+    result."""
     return Signature(ACCUMULATE, queue=queue, task_id=uuid(), ignore_result=False)
 
 
@@ -290,7 +294,8 @@ class WorkerSender(Sender):
         self.continue_from(message)
 
     def begin_run(self, retries: int) -> None:
-        """Each retry may add to a chord, so it needs new unique keys. A redelivery reuses them."""
+        """Starts the numbering of unique keys for this retry. Each retry may add to a chord, so it
+        needs new unique keys. A redelivery reuses them."""
         self._numbers = count(retries * SENDS_MAX)
 
     @contextmanager
@@ -309,8 +314,9 @@ class WorkerSender(Sender):
         return f"{series}-{next(counters[task_name])}"
 
     def continue_from(self, message: Message) -> None:
-        """A worker whose key has no tenant sees the queue `mail` of tenant `red` as `red.mail`. It
-        has to keep the following steps in that tenant."""
+        """Adopts the job's message and tenant prefix. A worker whose key has no tenant sees the
+        queue `mail` of tenant `red` as `red.mail`. It has to keep the following steps in that
+        tenant."""
         self.message, queue = message, self.context.queue
         is_prefixed = message.queue is not None and queue.endswith(f".{message.queue}")
         self.tenant_prefix = queue.removesuffix(message.queue or "") if is_prefixed else ""
@@ -336,7 +342,8 @@ class WorkerSender(Sender):
             self._waits = True
 
     def _was_sent(self, series: str, plan: Plan, member: Member | None = None) -> bool:
-        """Whether `send_successors` has submitted this plan in an earlier attempt of the job."""
+        """Returns whether `send_successors` has submitted this plan in an earlier attempt of the
+        job."""
         if self.context.attempt == 1 or (first := next(plans.tasks_in(plan), None)) is None:
             return False
         is_chord = isinstance(plan[0], group) and len(plan[0]) and (plan[1:] or member)
@@ -378,7 +385,7 @@ class WorkerSender(Sender):
         self._hand_over(request, [sig.clone(**{**kept, **sig.options})], request.parent_id)
 
     def _hand_over(self, request: Request, plan: Plan, parent_id: str | None) -> None:
-        """The last task of the plan takes over the id, the callbacks and the place of this task."""
+        """Passes this task's id, callbacks and position on to the last task of the plan."""
         plan[-1].set(task_id=request.id, group_id=request.group, group_index=request.group_index)
         # An earlier attempt may have returned and sent its successors before its process died.
         callbacks = [
@@ -409,7 +416,8 @@ class WorkerSender(Sender):
         return Message(is_continuation=True, retry_error=self._retry_error)
 
     def _claim(self, name: str, task_id: str) -> None:
-        """The first sender has checked the id, or it is the id of a task that was replaced."""
+        """Does nothing. The first sender has checked the id, or it is the id of a task that was
+        replaced."""
 
     def _token(self) -> str:
         """Returns a chord token that is the same in every attempt, so a repeat finds its chord."""
@@ -421,7 +429,8 @@ class WorkerSender(Sender):
         return is_temporary(error) and (not self._waits or self.context.name in _INTERNAL_SENDERS)
 
     def _submit(self, requests: list[JobRequest]) -> list[Any]:
-        """The task has done its work by now, so an outage or a used-up quota is waited out."""
+        """Submits jobs that depend on the current job. The task has done its work by now, so an
+        outage or a used-up quota is waited out."""
         job_id = self.context.job_id
         for request in requests:
             request.depends_on = [*(request.depends_on or ()), job_id]

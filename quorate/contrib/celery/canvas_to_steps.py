@@ -65,7 +65,8 @@ def _plan(node: Signature) -> Plan:
 
 
 def _chain_plan(node: chain) -> Plan:
-    """As in Celery, a chain skips empty groups and treats a group of one task as that task."""
+    """Returns the plan of a chain. As in Celery, a chain skips empty groups and treats a group of
+    one task as that task."""
     plan: Plan = []
     for part in node.tasks:
         is_fixed = part.get(FIXED, False)
@@ -86,7 +87,7 @@ def _group_step(members: Iterable[Signature], group_id: str | None) -> Signature
 
 
 def _members(node: Signature) -> list[Signature]:
-    """A group inside a group adds its members to the outer one."""
+    """Returns the members of a group. A group inside a group adds its members to the outer one."""
     plan = _plan(node)
     if isinstance(node, group):
         return members_of(plan[0])
@@ -127,8 +128,9 @@ def is_lazy(step: Signature) -> bool:
 
 
 def add_links(plan: Plan, links: list[Any], errbacks: list[Any]) -> None:
-    """Callbacks follow the last step. Errbacks guard every step but the headers of chords, because
-    a failed header calls the errbacks of its body once."""
+    """Attaches callbacks and errbacks to a plan. Callbacks follow the last step. Errbacks guard
+    every step but the headers of chords, because a failed header calls the errbacks of its body
+    once."""
     if not (links or errbacks):
         return
     for step in plan:
@@ -144,7 +146,7 @@ def add_links(plan: Plan, links: list[Any], errbacks: list[Any]) -> None:
 
 
 def tasks_in(plan: Plan) -> Iterator[Signature]:
-    """All tasks of the plan at any depth, without their callbacks."""
+    """Yields all tasks of the plan at any depth, without their callbacks."""
     for step in plan:
         if isinstance(step, group):
             for member in step.tasks:
@@ -154,7 +156,7 @@ def tasks_in(plan: Plan) -> Iterator[Signature]:
 
 
 def bodies_in(plan: Plan) -> Iterator[Signature]:
-    """The tasks whose errbacks are called if the header before this plan fails."""
+    """Yields the tasks whose errbacks are called if the header before this plan fails."""
     step = next((each for each in plan if not isinstance(each, group)), plan[-1])
     if isinstance(step, group):
         for member in step.tasks:
@@ -176,8 +178,8 @@ def assign_ids(plan: Plan) -> list[str]:
 
 
 def result_of(plan: Plan, app: Celery, sent: dict[str, AsyncResult] | None = None) -> Any:
-    """The result of the last step, with those of the earlier steps as its parents. `sent` has the
-    results of the tasks that have a job already."""
+    """Returns the result of the last step, with those of the earlier steps as its parents. `sent`
+    has the results of the tasks that have a job already."""
     result: Any = None
     for step in plan:
         parent = result
@@ -218,7 +220,7 @@ def _compact(node: Signature) -> dict[str, Any]:
 
 
 def restored(steps: Iterable[Any], app: Celery) -> Plan:
-    """The plan of decoded steps. A task may have put any signature into `request.chain`."""
+    """Returns the plan of decoded steps. A task may have put any signature into `request.chain`."""
     plan: Plan = []
     for each in steps:
         plan += plan_of(signature(each, app=app))

@@ -147,7 +147,7 @@ class Source(NamedTuple):
         return {name for key in keys if (name := _name_of(key, self.namespace)) is not None}
 
     def find(self, name: str) -> Any:
-        """The value, or NOTHING."""
+        """Returns the value of a setting, or NOTHING."""
         held = self.held
         if type(held) is dict and not held:  # Every `delay` reads a dozen settings.
             return NOTHING
@@ -242,8 +242,8 @@ class Settings(MutableMapping[str, Any]):
         self._warned |= {*unused}
         ways = [f"{name} ({INSTEAD[name]})" for name in unused if name in INSTEAD]
         rest = sorted(name for name in unused if name not in INSTEAD and _is_celerys(name))
-        if told := sorted(ways) + rest:
-            logger.info("these Celery settings are ignored: %s", ", ".join(told))
+        if unused_names := sorted(ways) + rest:
+            logger.info("these Celery settings are ignored: %s", ", ".join(unused_names))
 
 
 # The prefixes of Celery's settings. Programs may keep their own settings in the same place.

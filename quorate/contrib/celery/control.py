@@ -194,7 +194,7 @@ class Control:
         return Inspect(self._app, destination)
 
     def ping(self, destination: Iterable[str] | None = None, **more: Any) -> list[dict[str, Any]]:
-        """One reply for each worker that is connected."""
+        """Returns one reply for each worker that is connected."""
         replies = self.inspect(destination, **more).ping() or {}
         return [{name: reply} for name, reply in replies.items()]
 

@@ -61,7 +61,7 @@ def state_of(state: str, value: Any) -> State:
 
 
 def value_in(state: State) -> Any:
-    """The exception or the value of a state."""
+    """Returns the exception or the value of a state."""
     if "error" in state:
         return error_from(state["error"])
     meta = decode(state.get("meta"))
@@ -116,7 +116,8 @@ def error_from(fields: dict[str, Any]) -> BaseException:
 
 
 def as_output(state: State) -> Any:
-    """No return value looks like this, because `encode` escapes the key `__type__`."""
+    """Wraps a state as a job output. No return value looks like this, because `encode` escapes the
+    key `__type__`."""
     return {TYPE: STATE, VALUE: state}
 
 
@@ -125,7 +126,8 @@ def state_in_output(output: Any) -> State | None:
 
 
 def log_state(context: Context, state: str, error: BaseException) -> None:
-    """If the exception is too large for the log, readers get only its type and message."""
+    """Writes a state to the job's log. If the exception is too large for the log, readers get only
+    its type and message."""
     text = msgspec.json.encode(state_of(state, error)).decode()
     if len(text) > LOG_CHARS_MAX:
         text = msgspec.json.encode(state_of(state, None)).decode() if state == states.RETRY else ""
@@ -197,7 +199,8 @@ class Store:
                 await self.client.submit_request(request(queue))
 
     async def _celery_queues(self) -> set[str]:
-        """The queues that the application names, and those that Celery workers serve now."""
+        """Returns the queues that the application names, and those that Celery workers serve
+        now."""
         from .worker_setup import queues_of
 
         app = self.app
@@ -237,13 +240,13 @@ class Store:
         return bool((await self.client.jobs.list(name=STATE, key=task_id)).items)
 
     async def jobs_of(self, task_id: str) -> list[JobView]:
-        """The latest jobs and records of a task, newest first."""
+        """Returns the latest jobs and records of a task, newest first."""
         page = await self.client.jobs.list(tag=ids.task_tag(task_id), limit=100)
         return [job for job in page.items if job.queue.startswith(self._prefix)]
 
     async def is_revoked(self, task_id: str, job_id: str) -> bool:
-        """Whether the task was revoked while this job could not be cancelled. An older revocation
-        is used up once a job has followed it, so a task id can be used again."""
+        """Returns whether the task was revoked while this job could not be cancelled. An older
+        revocation is used up once a job has followed it, so a task id can be used again."""
         # The unique keys of a tenant cannot be read from outside the tenant.
         if not self._prefix and not await self._has_revocation(task_id):
             return False
@@ -253,7 +256,8 @@ class Store:
         return bool((await self.record_in(others[0])).get("state") == states.REVOKED)
 
     async def message_in(self, job: JobView) -> Message:
-        """An empty message if the key may not see payloads, or the job is not a Celery task."""
+        """Returns the job's message. It is empty if the key may not see payloads, or the job is not
+        a Celery task."""
         try:
             return msgspec.convert(await self.client.large_outputs.load(job.payload), Message)
         except msgspec.ValidationError:
@@ -265,7 +269,7 @@ class Store:
         return (await self.message_in(job)).kwargs
 
     async def log_of(self, job: JobView) -> tuple[State | None, str]:
-        """The last state in the job's log, and the log of the last attempt."""
+        """Returns the last state in the job's log, and the log of the last attempt."""
         try:
             logs = await self.client.jobs.logs(job.job_id)
         except AccessDenied:
@@ -278,7 +282,7 @@ class Store:
         return state, own[-1].text if own else ""
 
     async def failure_of(self, job: JobView) -> State:
-        """The state of a job that has ended without completing."""
+        """Returns the state of a job that has ended without completing."""
         if job.status != "failed" or job.error_type == states.EXPIRED:
             reason = states.EXPIRED if job.error_type == states.EXPIRED else "revoked"
             return state_of(states.REVOKED, TaskRevokedError(reason))

@@ -281,7 +281,8 @@ def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoi
 
 
 def _output(message: Message, request: Request, result: Any) -> Any:
-    """The job's output for an encoded result. It also shows whether the task stopped its chain."""
+    """Returns the job's output for an encoded result. It also shows whether the task stopped its
+    chain."""
     if message.canvas.chain and not request.chain:
         return records.as_output({"state": states.SUCCESS, "meta": result})
     return result
@@ -327,7 +328,8 @@ def _resume(task: Task, sender: WorkerSender, request: Request, kept: RetryCheck
 
 
 def _stores_result(task: Task, message: Message) -> bool:
-    """A canvas needs the results of its tasks even if the tasks ignore them."""
+    """Returns whether the task's result must be stored. A canvas needs the results of its tasks
+    even if the tasks ignore them."""
     if message.canvas.member or message.canvas.chain:
         return True
     ignores = message.ignore_result

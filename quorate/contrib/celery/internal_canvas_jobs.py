@@ -46,7 +46,8 @@ PAGE = 500
 
 
 def register(app: Celery, base: type[Task]) -> None:
-    """Every worker offers these tasks. `execution.work` passes the internal ones to `run`."""
+    """Registers the tasks that every worker offers. `execution.work` passes the internal ones to
+    `run`."""
 
     def internal() -> None:
         """Moves a canvas on."""
@@ -83,7 +84,8 @@ def run(name: str, sender: WorkerSender) -> None:
 
 
 async def _unfinished(store: Store, chord: str) -> list[str]:
-    """Some of the header's unfinished jobs, oldest first. This is cheaper than listing all jobs."""
+    """Returns some of the header's unfinished jobs, oldest first. This is cheaper than listing all
+    jobs."""
     found: list[JobView] = []
     for status in ("pending", "running"):
         page = await store.client.jobs.list(tag=ids.chord_tag(chord), status=status, limit=PAGE)
@@ -92,8 +94,8 @@ async def _unfinished(store: Store, chord: str) -> list[str]:
 
 
 async def _header_jobs(store: Store, chord: str) -> list[JobView]:
-    """All jobs of a header, newest first. A job submits its successor before it ends, so the list
-    is complete if all its jobs have ended and no newer job has appeared meanwhile."""
+    """Returns all jobs of a header, newest first. A job submits its successor before it ends, so
+    the list is complete if all its jobs have ended and no newer job has appeared meanwhile."""
     jobs, tag = store.client.jobs, ids.chord_tag(chord)
     while True:
         found = [job async for job in jobs.iterate(tag=tag, limit=PAGE)]
@@ -105,8 +107,9 @@ async def _header_jobs(store: Store, chord: str) -> list[JobView]:
 
 
 async def _outcomes(store: Store, jobs: list[JobView]) -> dict[int, tuple[str, State | None]]:
-    """The task id and the final state of each member, in the order of the results. The state is
-    None if the member has ended without a result: it raised Ignore or stopped its chain."""
+    """Returns the task id and the final state of each member, in the order of the results. The
+    state is None if the member has ended without a result: it raised Ignore or stopped its
+    chain."""
     found: dict[int, tuple[str, State | None]] = {}
     for job in jobs:
         message = await store.message_in(job)
@@ -159,7 +162,8 @@ def _unlock(sender: WorkerSender) -> None:
 
 
 def _results(header: Member, outcomes: dict[int, tuple[str, State | None]]) -> list[Any]:
-    """The encoded results of all members. Raises ChordError for the first member that failed."""
+    """Returns the encoded results of all members. Raises ChordError for the first member that
+    failed."""
     results = []
     for task_id, state in outcomes.values():
         assert state is not None
@@ -233,7 +237,8 @@ def _on_failure(sender: WorkerSender) -> None:
 
 
 def _after_skipped_unlock(sender: WorkerSender, header: Member) -> None:
-    """A job of the header has failed. The chord fails only when all the others have ended too."""
+    """Handles the failure of a job in a chord's header. The chord fails only when all the others
+    have ended too."""
     store, message = sender.store, sender.message
     unfinished = store.run(_unfinished(store, header.chord))
     if message.is_continuation and not unfinished:
@@ -247,8 +252,8 @@ def _after_skipped_unlock(sender: WorkerSender, header: Member) -> None:
 def call_with_details(
     errback: Signature, request: Request, error: BaseException, traceback: str | None
 ) -> bool:
-    """As in Celery, an errback that takes the request, the exception and the traceback is called
-    directly. Returns False for any other errback, which has to be sent with the task id."""
+    """Calls an errback directly if it takes the request, the exception and the traceback, as in
+    Celery. Returns False for any other errback, which has to be sent with the task id."""
     task = errback.app.tasks.get(errback.task)
     if task is None or errback.immutable:
         return False

@@ -86,18 +86,19 @@ def job_of(name: str, message: Message, options: dict[str, Any], tenant_prefix: 
 
 
 def internal_options(queue: str) -> dict[str, Any]:
-    """The options of jobs that only move a canvas on. They are short and safe to repeat."""
+    """Returns the options of jobs that only move a canvas on. They are short and safe to repeat."""
     return {"queue": queue, "priority": 1, "max_retries": LOSSES_MAX, "timeout": NO_LIMIT_SECONDS}
 
 
 def _failure_handler(queue: str, tags: list[str]) -> JobRequest:
-    """The cluster submits this job however the task fails, even if its worker is lost."""
+    """Returns the job that the cluster submits however the task fails, even if its worker is
+    lost."""
     options = {**internal_options(queue), "tags": tags or None}
     return job_request(ON_FAILURE, {"protocol": PROTOCOL}, options)
 
 
 def options_of(app: Celery, sig: Signature) -> dict[str, Any]:
-    """The options of the call, completed by those of the task and its route. Checks them."""
+    """Returns the validated options of the call, completed by those of the task and its route."""
     name = str(sig.task)
     _check(name, sig.options)
     task = app.tasks.get(name)
@@ -171,11 +172,11 @@ def _check(name: str, options: dict[str, Any]) -> None:
     for option in sorted(UNUSED & options.keys() - _logged_options):
         _logged_options.add(option)
         logger.info("task %s: the option %s= is ignored, because there is no broker", name, option)
-    strange = options.keys() - KNOWN - OWN - UNUSED - PROPERTIES
-    strange -= {"serializer", "exchange", "routing_key"}
-    if strange:
+    unknown = options.keys() - KNOWN - OWN - UNUSED - PROPERTIES
+    unknown -= {"serializer", "exchange", "routing_key"}
+    if unknown:
         raise TypeError(
-            f"task {name}: apply_async does not support the option {', '.join(sorted(strange))}"
+            f"task {name}: apply_async does not support the option {', '.join(sorted(unknown))}"
         )
 
 
@@ -184,7 +185,8 @@ def _seconds(value: float | timedelta) -> float:
 
 
 def _times(app: Celery, given: dict[str, Any], message: Message) -> dict[str, Any]:
-    """A task whose time has passed runs at once, as in Celery."""
+    """Returns the timing options of the job. A task whose time has passed runs at once, as in
+    Celery."""
     times: dict[str, Any] = {}
     now = due = datetime.now(UTC)
     if given.get("countdown"):
@@ -226,7 +228,8 @@ def _standard_headers(name: str, message: Message, task_id: str | None) -> dict[
 
 
 def _before_publish(sig: Signature, message: Message) -> None:
-    """Receivers of `before_task_publish` see the task id and may add headers."""
+    """Sends the signal `before_task_publish`, whose receivers see the task id and may add
+    headers."""
     message.id = message.id or uuid()
     standard = _standard_headers(sig.task, message, message.id)
     headers = {**standard, **(sig.options.get("headers") or {})}

@@ -114,7 +114,7 @@ class Request:
         self.__dict__.update(known)
 
     def __getattr__(self, name: str) -> Any:
-        """Custom headers are attributes of the request."""
+        """Returns a custom header as an attribute of the request."""
         if name.startswith("__"):
             raise AttributeError(name)
         return (self.__dict__.get("headers") or {}).get(name)
@@ -158,7 +158,8 @@ def request_of(task: Task) -> Request:
 
 
 def ending(task_id: str) -> Request | None:
-    """The request with this id, if its hooks are running here and its outcome is not stored yet."""
+    """Returns the request with this id, if its hooks are running here and its outcome is not stored
+    yet."""
     for _, request in _running.get():
         if request.outcome is not None and request.id == task_id:
             return request

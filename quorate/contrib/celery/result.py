@@ -38,7 +38,8 @@ class ResultBase:
         raise NotImplementedError
 
     def _error_to_raise(self, error: BaseException) -> BaseException:
-        """As in Celery, a result that knows the header of its chord raises the header's error."""
+        """Returns the exception to raise for this result. As in Celery, a result that knows the
+        header of its chord raises the header's error."""
         is_header_error = isinstance(error, ChordError) and self.parent is not None
         return (error.__cause__ or error) if is_header_error else error
 
@@ -46,7 +47,8 @@ class ResultBase:
         raise NotImplementedError
 
     def __json__(self) -> Any:
-        """A task may return a result. The caller restores it with `result_from_tuple`."""
+        """Returns the JSON form of this result, so that a task can return it. The caller restores
+        it with `result_from_tuple`."""
         return self.as_tuple()
 
     def revoke_by_stamped_headers(self, *args: Any, **more: Any) -> None:

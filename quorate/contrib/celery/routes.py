@@ -81,7 +81,7 @@ def queue_name(queue: Any) -> str | None:
 
 
 def priority_of(app: Celery, priority: int | None) -> int | None:
-    """The job's priority: 1 is the most urgent, 10 the least, and None stands for 5.
+    """Returns the job's priority: 1 is the most urgent, 10 the least, and None stands for 5.
 
     Celery leaves the order to the broker. With Redis, 0 is the most urgent, and priorities between
     two `priority_steps` are equal. With RabbitMQ, 0 is the least urgent. With both, a task without

@@ -79,9 +79,9 @@ class crontab:
         month_of_year: Field = "*",
         **more: Any,
     ) -> None:
-        if strange := more.keys() - {"app"}:
+        if unknown := more.keys() - {"app"}:
             raise ImproperlyConfigured(
-                f"Celery's crontab() does not support the argument {', '.join(sorted(strange))} "
+                f"Celery's crontab() does not support the argument {', '.join(sorted(unknown))} "
                 "on Quorate. Remove it"
             )
         fields = map(_text, (minute, hour, day_of_month, month_of_year, day_of_week))
@@ -155,7 +155,7 @@ def maybe_schedule(value: Any, relative: bool = False, app: Any = None) -> Any:
 
 
 def is_custom(value: Any) -> bool:
-    """Whether the application's own code decides when this schedule is due."""
+    """Returns whether the application's own code decides when this schedule is due."""
     return isinstance(value, BaseSchedule) and any(
         getattr(type(value), method) is not getattr(schedule, method)
         for method in ("is_due", "remaining_estimate")
@@ -163,7 +163,7 @@ def is_custom(value: Any) -> bool:
 
 
 def timing_of(value: Any, timezone: str | None, *, relative: bool = False) -> dict[str, Any]:
-    """The options of a schedule. Raises ImproperlyConfigured."""
+    """Returns the options of a schedule. Raises ImproperlyConfigured."""
     value = maybe_schedule(value, relative)
     if isinstance(value, schedule):
         return {"every": value.seconds, **({"anchor": ROUND} if value.relative else {})}

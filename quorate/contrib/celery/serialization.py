@@ -54,7 +54,7 @@ def encode(value: Any) -> Any:
 
 
 def _codec() -> Codec | None:
-    """The current application's own serializer, if it has one."""
+    """Returns the current application's own serializer, if it has one."""
     from .app import current_application
 
     conf = current_application().conf

@@ -82,8 +82,9 @@ class Lookup:
         return Store(self._app)
 
     def _own_state(self) -> ObservedState | None:
-        """Celery stores a task's state before it calls the hooks. Here the state is stored when the
-        job ends, so the hooks get it from memory."""
+        """Returns the task's state if its hooks are running here. Celery stores a task's state
+        before it calls the hooks. Here the state is stored when the job ends, so the hooks get it
+        from memory."""
         if (request := ending(self._id)) is None:
             return None
         outcome = request.outcome
@@ -162,7 +163,7 @@ class Lookup:
         return None
 
     async def _named_job(self) -> JobView | None:
-        """The job that can be found without a search."""
+        """Returns the job that can be found without a search."""
         job_id, store = self._job_id or ids.job_id_in(self._id), self._store
         if job_id is None:
             return None
@@ -176,7 +177,7 @@ class Lookup:
         return job if is_same and job.name != STATE else None
 
     async def _is_void(self, job: JobView) -> bool:
-        """Whether the job says nothing about the state of its task."""
+        """Returns whether the job says nothing about the state of its task."""
         if job.name == STATE:
             return job.payload is not None and "void" in await self._store.record_in(job)
         if job.status == "skipped":  # The job that sent it has failed, and that failure counts.

@@ -19,7 +19,8 @@ _WITH_JOB_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-([0
 
 
 def nonce(name: str, key: str | None) -> str:
-    """Submissions with the same unique key share a job, so they need the same nonce."""
+    """Returns the random part of a task id. Submissions with the same unique key share a job, so
+    they need the same nonce."""
     if key is None:  # The same bits as from uuid4, at a fraction of its cost.
         bits = os.urandom(10).hex()
         return f"{bits[:8]}-{bits[8:12]}-8{bits[13:16]}-{'89ab'[int(bits[16], 16) % 4]}{bits[17:]}"
@@ -28,14 +29,15 @@ def nonce(name: str, key: str | None) -> str:
 
 
 def task_id_of(message: Message, job_id: str) -> str:
-    """A job that a schedule, a hook or an earlier release submitted is known by its job id."""
+    """Returns the task id of a job. A job that a schedule, a hook or an earlier release submitted
+    is known by its job id."""
     if message.id is None and message.nonce is not None:
         return f"{message.nonce}-{int(job_id):012x}"
     return message.id or job_id
 
 
 def job_id_in(task_id: str) -> str | None:
-    """The job that the id names. The caller has to check that the job has this task id."""
+    """Returns the job that the id names. The caller has to check that the job has this task id."""
     if task_id.isascii() and task_id.isdecimal():
         return task_id
     found = _WITH_JOB_ID.fullmatch(task_id)
@@ -47,5 +49,5 @@ def task_tag(task_id: str) -> str:
 
 
 def chord_tag(chord: str) -> str:
-    """Every job that works towards a result in the chord's header has this tag."""
+    """Returns the tag of every job that works towards a result in the chord's header."""
     return f"chord:{chord}"

@@ -126,7 +126,8 @@ def _add(scheduler: Scheduler, task: Task, module: str) -> None:
 
 
 def _options_of(task: Task) -> dict[str, Any]:
-    """The defaults for jobs that are not sent through Celery's API, such as those from HTTP."""
+    """Returns the defaults for jobs that are not sent through Celery's API, such as those from
+    HTTP."""
     app = task.app
     try:
         route = route_of(app, task.name, (), {}, {})
@@ -151,8 +152,9 @@ def _add_revoked_task(scheduler: CeleryScheduler) -> None:
 
 
 def _report_revocations(scheduler: CeleryScheduler, served: list[str] | None) -> None:
-    """The follow-up job goes to the task's own queue if this worker serves that queue, in any
-    tenant. The cluster adds the prefix of the tenant whose job has ended."""
+    """Adds a follow-up job that sends `task_revoked` to each task, if that signal has receivers.
+    The follow-up job goes to the task's own queue if this worker serves that queue, in any tenant.
+    The cluster adds the prefix of the tenant whose job has ended."""
     if not signals.task_revoked.receivers:
         return
     for name in scheduler.celery_tasks - INTERNAL:

@@ -85,7 +85,8 @@ class Lifecycle:
         return bool(self._app.scheduler.worker_defaults.processes)
 
     async def _start_worker(self) -> None:
-        """Receivers may submit tasks and wait for them, so they do not run on the event loop."""
+        """Runs the worker's start-up. Signal receivers may submit tasks and wait for them, so they
+        do not run on the event loop."""
         app = self._app
         self._is_main_process = True
         await asyncio.to_thread(self.initialise, WorkerFlags())
@@ -121,7 +122,7 @@ class Lifecycle:
 
 
 def concurrency_of(app: Celery) -> int:
-    """How many tasks run at a time unless a flag says otherwise: one for each core."""
+    """Returns how many tasks run at a time unless a flag says otherwise: one for each core."""
     if app.conf.worker_pool == "solo":
         return 1
     if app.conf.worker_concurrency:
@@ -130,14 +131,14 @@ def concurrency_of(app: Celery) -> int:
 
 
 def node_name(name: str | None) -> str:
-    """`name@host`, completed as Celery completes the value of `-n`."""
+    """Returns `name@host`, completed as Celery completes the value of `-n`."""
     first, _, host = (name or "").rpartition("@")
     return f"{first or 'celery'}@{host or os.uname().nodename}"
 
 
 def set_up_logging() -> None:
-    """A receiver of `setup_logging` replaces the worker's log handler. Without one, the receivers
-    of the other two signals may add to that handler."""
+    """Sends Celery's logging signals. A receiver of `setup_logging` replaces the worker's log
+    handler. Without one, the receivers of the other two signals may add to that handler."""
     root = logging.getLogger()
     details = {"loglevel": root.level, "logfile": None, "format": LOG_FORMAT, "colorize": False}
     if signals.setup_logging.receivers:
@@ -155,8 +156,9 @@ def set_up_logging() -> None:
 
 
 def run_django_checks() -> None:
-    """Celery's worker runs the system checks and ignores their messages. Projects rely on the
-    modules that the checks import: these may declare tasks, and forked processes inherit them."""
+    """Runs Django's system checks and ignores their messages, as Celery's worker does. Projects
+    rely on the modules that the checks import: these may declare tasks, and forked processes
+    inherit them."""
     django = sys.modules.get("django.apps")
     if django is not None and django.apps.ready and not os.environ.get("CELERY_SKIP_CHECKS"):
         import_module("django.core.checks").run_checks()

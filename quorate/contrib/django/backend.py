@@ -142,7 +142,7 @@ class TaskBackend(BaseTaskBackend):
         return thread.call(result_of(client, view, task, self.alias))
 
     async def aget_result(self, result_id: str) -> Any:
-        """The async version of `get_result`."""
+        """Returns the same as `get_result`, for async code."""
         asks_database = self.settings.outbox is not None
         return await sync_to_async(self.get_result, thread_sensitive=asks_database)(result_id)
 
@@ -158,7 +158,8 @@ class TaskBackend(BaseTaskBackend):
         return None
 
     def check(self, **kwargs: Any) -> list[checks.CheckMessage]:
-        """Django system check: the outbox's database must exist, and this app must be installed."""
+        """Checks that the outbox's database exists and that this app is installed (a Django system
+        check)."""
         from django.apps import apps
         from django.conf import settings
 
@@ -186,8 +187,8 @@ class TaskBackend(BaseTaskBackend):
         return []
 
 
-def _aware(moment: datetime) -> datetime:
-    return timezone.make_aware(moment) if timezone.is_naive(moment) else moment
+def _aware(timestamp: datetime) -> datetime:
+    return timezone.make_aware(timestamp) if timezone.is_naive(timestamp) else timestamp
 
 
 def open_transactions() -> list[str]:

@@ -98,7 +98,8 @@ class Project(FrameworkScheduler):
         self._gather_worker_settings(member)
 
     def _gather_worker_settings(self, member: Scheduler) -> None:
-        """The first application that has worker settings decides for the whole project."""
+        """Merges an application's queues and worker settings into the project. The first
+        application that has worker settings decides for the whole project."""
         self.queues |= member.queues
         if self.worker_defaults == WorkerDefaults():
             self.worker_defaults = member.worker_defaults

@@ -28,7 +28,7 @@ class Load:
     """Submits one job every 50 ms until it is stopped."""
 
     def __init__(self, client: Client, queue: str, **options: Any) -> None:
-        """`options` are those of `client.submit`."""
+        """Sets up the load. `options` are those of `client.submit`."""
         self._client = client
         self._options = {"queue": queue, **options}
         self._pause = 1.0 / PER_SECOND

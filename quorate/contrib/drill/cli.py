@@ -107,7 +107,8 @@ def _failover(parser: argparse.ArgumentParser) -> None:
 
 
 def _region_failover(parser: argparse.ArgumentParser) -> None:
-    """These commands have no environment variables, because those of `failover` do other things."""
+    """Adds the options of the region failover drill. These commands have no environment variables,
+    because those of `failover` do other things."""
     parser.add_argument(
         "--kill-command",
         required=True,

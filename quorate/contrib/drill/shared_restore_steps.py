@@ -137,9 +137,9 @@ class RestoreDrill(Drill):
         others: compare.Jobs = {i: job for i, job in first.items() if i not in self.before}
         if not self.context.options.history:
             others = compare.without_ended_before_backup(others, self.later, self.restored)
-        for name, looked in (("the drill's jobs", own), ("random jobs", others)):
-            found = compare.restore_differences(looked, self.later, self.restored)
-            judge(criteria.no_differences(f"{name}, restored", len(looked), found))
+        for name, sample in (("the drill's jobs", own), ("random jobs", others)):
+            found = compare.restore_differences(sample, self.later, self.restored)
+            judge(criteria.no_differences(f"{name}, restored", len(sample), found))
         assert self.counts and self.later_counts and self.away_counts
         for criterion in count_criteria(self.counts, self.later_counts, self.away_counts):
             judge(criterion)
@@ -152,9 +152,11 @@ class RestoreDrill(Drill):
         text = await self.run_test_jobs(self.away)
         await self.release_running_jobs(self.away)
         ids = self.context.test_jobs.ids["running"]
-        stories = await drill_job_helpers.timelines(self.away, ids)
+        timelines = await drill_job_helpers.timelines(self.away, ids)
         self.context.judge(
-            criteria.ended_once("jobs that were running, after the restore", stories, restored=True)
+            criteria.ended_once(
+                "jobs that were running, after the restore", timelines, restored=True
+            )
         )
         return text
 

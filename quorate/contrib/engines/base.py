@@ -291,7 +291,8 @@ async def _end(
 
 
 async def _remove(engine: Engine, name: str) -> None:
-    """If this fails, the periodic search for leftovers removes the work."""
+    """Removes the work from the engine. If this fails, the periodic search for leftovers removes
+    the work."""
     try:
         await engine.remove(name)
     except EngineUnavailable as error:

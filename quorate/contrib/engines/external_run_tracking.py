@@ -51,8 +51,8 @@ class Outcome(msgspec.Struct, omit_defaults=True):
 
 def job_mark(job_number: int, created_at: datetime | None) -> str:
     """Distinguishes jobs with the same id, which occur after a restore and in other clusters."""
-    told = "" if created_at is None else created_at.isoformat()
-    return blake2b(f"{job_number} {told}".encode(), digest_size=4).hexdigest()
+    created = "" if created_at is None else created_at.isoformat()
+    return blake2b(f"{job_number} {created}".encode(), digest_size=4).hexdigest()
 
 
 class Name(NamedTuple):
@@ -75,7 +75,7 @@ class Name(NamedTuple):
         return None if parts is None else cls(text, int(parts[1]), parts[2], int(parts[3]))
 
     def key(self, part: str = "") -> bytes:
-        """The name of the step that records the start, or with "end" the outcome."""
+        """Returns the name of the step that records the start, or with "end" the outcome."""
         return _key(self.number, part)
 
 
@@ -118,8 +118,8 @@ class Incarnation:
         return {msgspec.json.encode(item.name): item for item in answer.items}
 
     def _is_unreported(self, outcome: Outcome) -> bool:
-        told = outcome.failures, outcome.restarts
-        return not outcome.postpones and told == (self._context.failures, self._restarts)
+        reported = outcome.failures, outcome.restarts
+        return not outcome.postpones and reported == (self._context.failures, self._restarts)
 
     async def begin(self, where: str) -> StartRecord:
         """Saves the name before the engine hears it. An adopting attempt saves a step too, which

@@ -43,11 +43,11 @@ async def end_leftovers(executors: Iterable[Executor], connect: Callable[..., Tr
     transport = connect(retry_seconds=TRY_SECONDS)
     cleaners = [OrphanCleaner(executor, transport) for executor in delegated]
     try:
-        for look in count(1):
+        for sweep in count(1):
             await asyncio.sleep(EVERY_SECONDS)
             for cleaner in cleaners:
                 try:
-                    await cleaner.sweep(at_all=look % ALL_EVERY == 0)
+                    await cleaner.sweep(at_all=sweep % ALL_EVERY == 0)
                 except (EngineUnavailable, QuorateError) as error:
                     logger.info(
                         "the worker could not remove leftover containers or jobs from an external "

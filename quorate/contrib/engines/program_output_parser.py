@@ -72,12 +72,12 @@ class Tail:
         return "".join(f"{line}\n" for line in self._lines)
 
     def last(self) -> str:
-        """The last line that is not blank, for error messages."""
+        """Returns the last line that is not blank, for error messages."""
         return next((line.strip()[:300] for line in reversed(self._lines) if line.strip()), "")
 
 
 def place_of(context: Context) -> Place:
-    """The checkpoint of the previous attempt."""
+    """Returns the checkpoint of the previous attempt."""
     try:
         return msgspec.convert(context.last_checkpoint or {}, Place)
     except msgspec.ValidationError:
@@ -96,7 +96,8 @@ class Transcript:
         *,
         needs_result: bool = False,
     ) -> None:
-        """`logged` has the attempts whose log is stored. Lines of other attempts are repeated."""
+        """Sets up the parser. `logged` has the attempts whose log is stored. Lines of other
+        attempts are repeated."""
         self._needs_result = needs_result
         self._mark = mark
         self._context = context
@@ -169,8 +170,8 @@ class Transcript:
         if not is_hidden:
             self._change()
 
-    def _handle(self, said: Mapping[str, Any], *, is_hidden: bool) -> None:
-        for what, value in said.items():
+    def _handle(self, report: Mapping[str, Any], *, is_hidden: bool) -> None:
+        for what, value in report.items():
             if what in ("result", "failure"):
                 self._reported[what] = value
                 self._at.has_result |= what == "result"
@@ -236,7 +237,8 @@ class Transcript:
     # -- the end ---------------------------------------------------------------------------------
 
     def outcome(self, exit_code: int, reason: str, *, retry: bool, log_error: str = "") -> Outcome:
-        """A reported result or failure counts only if it agrees with how the program ended."""
+        """Returns the program's outcome. A reported result or failure counts only if it agrees with
+        how the program ended."""
         if not exit_code and not reason:
             if why := self._why_result_is_unknown(log_error):
                 return Outcome(error=f"The program exited with code 0, but {why}")
@@ -255,7 +257,8 @@ class Transcript:
         return Outcome(error=f"{text}: {last}" if last else text, retry=retry)
 
     def _why_result_is_unknown(self, log_error: str) -> str:
-        """Empty if the log shows reliably what the result is, or that there is none."""
+        """Returns why the result is unknown, or an empty string if the log shows reliably what the
+        result is or that there is none."""
         if self.is_closed:
             return ""
         if log_error:

@@ -95,11 +95,11 @@ class HttpApi:
                 yield answer
 
     def connection_options(self) -> dict[str, Any]:
-        """Additional arguments for aiohttp's `request`."""
+        """Returns additional arguments for aiohttp's `request`."""
         return {}
 
     def unauthorized(self) -> None:
-        """Called when the server has rejected the credentials."""
+        """Handles the server's rejection of the credentials."""
 
     @contextmanager
     def translating_errors(self) -> Iterator[None]:
@@ -125,7 +125,7 @@ class HttpApi:
         return self._session
 
     async def close(self) -> None:
-        """A later request opens a new session."""
+        """Closes the session. A later request opens a new session."""
         session, self._session = self._session, None
         if session is not None:
             await session.close()

@@ -45,12 +45,14 @@ _UNNAMED = re.compile(r"[0-9a-f]{32}")  # a random id that APScheduler has gener
 
 
 def from_scheduler(scheduler: Any) -> list[Entry]:
-    """The jobs of a scheduler in this process: `quorate schedules import module:scheduler`."""
+    """Returns the jobs of a scheduler in this process:
+    `quorate schedules import module:scheduler`."""
     return _entries([{**_state(job, scheduler), "live": job.func} for job in scheduler.get_jobs()])
 
 
 def _state(job: Any, scheduler: Any) -> dict[str, Any]:
-    """The job in its stored form. Until its scheduler starts, it lacks defaults and a next run."""
+    """Returns the job in its stored form. Until its scheduler starts, it lacks defaults and a next
+    run."""
     names = ("id", "trigger", "args", "kwargs", "misfire_grace_time", "coalesce", "max_instances")
     function = job.func_ref or f"{job.func.__module__}:{job.func.__name__}"
     task = None
@@ -67,12 +69,13 @@ def _state(job: Any, scheduler: Any) -> dict[str, Any]:
 
 
 def read_export(text: str) -> list[Entry]:
-    """The file that `scheduler.export_jobs(path)` writes."""
+    """Reads the file that `scheduler.export_jobs(path)` writes."""
     return _entries(json_documents(text, of_json)[0].value["jobs"])
 
 
 def read_rows(states: Iterable[bytes]) -> list[Entry]:
-    """The column `job_state` of a job store. Its pickles are read as data, and never executed."""
+    """Reads the column `job_state` of a job store. Its pickles are read as data, and never
+    executed."""
     return _entries([safe_pickle.read(state) for state in states])
 
 
@@ -84,7 +87,8 @@ def _entries(states: Sequence[Mapping[str, Any]]) -> list[Entry]:
 
 
 def _entry(state: Mapping[str, Any], namesakes: set[str]) -> Entry:
-    """`namesakes` are all functions that would get the same task name as this job's function."""
+    """Converts a stored job to an import entry. `namesakes` are all functions that would get the
+    same task name as this job's function."""
     name, line = str(state["id"]), line_of(state)
     name, text = "" if _UNNAMED.fullmatch(name) else name, str(state["func"])
     try:
@@ -118,7 +122,7 @@ def _notes(state: Mapping[str, Any], body: Mapping[str, Any]) -> list[str]:
 
 
 def _shown(trigger: Any) -> str:
-    """The trigger as its author wrote it."""
+    """Returns the trigger as its author wrote it."""
     state = fields(trigger)
     if kind(trigger) == "CronTrigger":
         given = [f"{each['name']}={_written(each)}" for each in map(fields, state["fields"])]
@@ -152,7 +156,8 @@ def _body(state: Mapping[str, Any], function: Callable[..., Any] | None) -> dict
 def _payload(
     args: Sequence[Any], named: Mapping[str, Any], function: Callable[..., Any] | None
 ) -> Any:
-    """A task with one parameter receives the whole payload. Several parameters get its fields."""
+    """Converts a job's arguments to a payload. A task with one parameter receives the whole
+    payload. Several parameters get its fields."""
     if isinstance(function, Task):
         return plain(function.signature().split(args, named, function.name)[0], "an argument")
     if function is not None:
@@ -171,24 +176,25 @@ def _payload(
 
 
 def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
-    """`is_new`: the trigger was created just now, when this process imported the program."""
+    """Converts a trigger to timing fields. `is_new` means that the trigger was created just now,
+    when this process imported the program."""
     state, name = fields(trigger), kind(trigger)
     found: dict[str, Any] = {}
     if name == "DateTrigger":
-        return {"at": [to_rfc3339(_moment(state["run_date"]))]}
+        return {"at": [to_rfc3339(_required_datetime(state["run_date"]))]}
     if name == "CronTrigger":
         zone = required_zone(state["timezone"])
         found = in_zone(_line(state["fields"]), zone, gap="shift", overlap="both")
     elif name == "IntervalTrigger":
         span = moment_span(state["interval"]) or timedelta()
         found = {"every_seconds": span.total_seconds()}
-        if state.get("start_date") and _moment(state["start_date"]).microsecond:
+        if state.get("start_date") and _required_datetime(state["start_date"]).microsecond:
             # APScheduler derived this start from the clock. Only a stored one gives the phase.
-            fired_at = None if is_new else _moment(state["start_date"])
+            fired_at = None if is_new else _required_datetime(state["start_date"])
             found = interval(span.total_seconds(), fired_at)
             return _bounded(found, {**state, "start_date": None})
         if state.get("start_date"):
-            found["anchor"] = to_rfc3339(_moment(state["start_date"]))
+            found["anchor"] = to_rfc3339(_required_datetime(state["start_date"]))
     elif name == "OrTrigger":
         found = _any_of(state["triggers"], is_new)
     else:
@@ -201,15 +207,17 @@ def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
 
 def _bounded(found: dict[str, Any], state: Mapping[str, Any]) -> dict[str, Any]:
     if state.get("start_date"):
-        found["start_at"] = to_rfc3339(_moment(state["start_date"]))
+        found["start_at"] = to_rfc3339(_required_datetime(state["start_date"]))
     if state.get("end_date"):  # APScheduler's end is inclusive, and Quorate's is exclusive.
-        found["end_at"] = to_rfc3339(_moment(state["end_date"]) + timedelta(milliseconds=1))
+        found["end_at"] = to_rfc3339(
+            _required_datetime(state["end_date"]) + timedelta(milliseconds=1)
+        )
     if state.get("jitter"):
         found["jitter_seconds"] = float(state["jitter"])
     return found
 
 
-def _moment(value: Any) -> Any:
+def _required_datetime(value: Any) -> Any:
     found = moment(value)
     if found is None:
         raise UnsupportedEntry(
@@ -219,7 +227,7 @@ def _moment(value: Any) -> Any:
 
 
 def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
-    """An OrTrigger stores each of its triggers as a class reference and a state."""
+    """Converts an OrTrigger, which stores each of its triggers as a class reference and a state."""
     parts = [_timing(made(*each), is_new=is_new) for each in triggers]
     zones = {part["timezone"] for part in parts if "timezone" in part}
     shared: dict[str, Any] = {}
@@ -237,7 +245,7 @@ def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
 
 
 def _line(written: Sequence[Any]) -> str:
-    """The cron expression. In APScheduler all fields must match, hence the plus sign."""
+    """Returns the cron expression. In APScheduler all fields must match, hence the plus sign."""
     given = {each["name"]: each["expressions"] for each in map(fields, written)}
     if _texts(given["week"]) != ["*"]:
         raise UnsupportedEntry(
@@ -298,7 +306,7 @@ def _text(expression: Any) -> str:
 
 
 def _weekdays(expressions: Sequence[Any]) -> str:
-    """The weekdays by name, because APScheduler counts from Monday and cron from Sunday."""
+    """Returns the weekdays by name, because APScheduler counts from Monday and cron from Sunday."""
     found: set[int] = set()
     for each in map(fields, expressions):
         first, last, step = each.get("first"), each.get("last"), each.get("step")
@@ -311,6 +319,6 @@ def _weekdays(expressions: Sequence[Any]) -> str:
 
 
 def _place(state: Mapping[str, Any]) -> str:
-    """`2nd fri` is fri#2, and `last fri` fri#L."""
+    """Converts a weekday position to cron syntax: `2nd fri` is fri#2, and `last fri` is fri#L."""
     number = "L" if state["option_num"] == 5 else state["option_num"] + 1
     return f"{DAYS[state['weekday']]}#{number}"

@@ -47,7 +47,7 @@ DEFAULT_QUEUE = "celery"
 
 
 def from_app(app: Any) -> list[Entry]:
-    """The `beat_schedule` of an application in this process."""
+    """Reads the `beat_schedule` of an application in this process."""
     # Beat does both at its start. Task modules and signal receivers may add periodic tasks.
     app.loader.import_default_modules()
     app.finalize()
@@ -74,7 +74,7 @@ def _problem(task: str, schedule: Any, timezone: str | None) -> str:
 
 
 def _routed(app: Any, task: str, entry: Mapping[str, Any]) -> dict[str, Any]:
-    """The entry's options, with the queue that the task or `task_routes` selects."""
+    """Returns the entry's options, with the queue that the task or `task_routes` selects."""
     options = dict(entry.get("options") or {})
     if not options.get("queue"):
         queue = getattr(app.tasks.get(task), "queue", None)
@@ -87,8 +87,8 @@ def _routed(app: Any, task: str, entry: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Entry]:
-    """The file `celerybeat-schedule`. Its pickles are read as data, and never executed. `timezone`
-    applies if the file names none."""
+    """Reads the file `celerybeat-schedule`. Its pickles are read as data, and never executed.
+    `timezone` applies if the file names none."""
     if b"tz" in stored:
         timezone = zone_name(safe_pickle.read(stored[b"tz"])) or timezone
     entries = []
@@ -100,7 +100,7 @@ def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Ent
 
 
 def read_models(tables: Tables, timezone: str) -> list[Entry]:
-    """The tables of django-celery-beat, as rows by table name and primary key."""
+    """Reads the tables of django-celery-beat, given as rows by table name and primary key."""
     entries: list[Entry] = []
     for row in tables.get("periodictask", {}).values():
         name, task = str(row["name"]), str(row["task"])
@@ -116,7 +116,7 @@ def read_models(tables: Tables, timezone: str) -> list[Entry]:
 
 
 def _call_of(row: Mapping[str, Any]) -> dict[str, Any]:
-    """The columns of a periodic task in the form of a `beat_schedule` entry."""
+    """Returns the columns of a periodic task in the form of a `beat_schedule` entry."""
     decoded = {}
     for name in ("args", "kwargs", "headers"):
         try:
@@ -143,7 +143,7 @@ def tables_of_fixture(rows: Sequence[Mapping[str, Any]]) -> dict[str, dict[Any, 
 
 
 def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
-    """The schedule row that a periodic task refers to, with its kind."""
+    """Returns the schedule row that a periodic task refers to, with its kind."""
     for name in ("crontab", "interval", "clocked", "solar"):
         key = row.get(name, row.get(f"{name}_id"))
         if key is not None:
@@ -197,7 +197,7 @@ def _entry(
         return Refused(text=text, name=name, why=str(error))
 
 
-def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[str]) -> None:
+def _add_options(body: dict[str, Any], options: Mapping[str, Any], assumptions: list[str]) -> None:
     for name in ("countdown", "eta"):
         if options.get(name):
             raise UnsupportedEntry(
@@ -213,7 +213,7 @@ def _add_options(body: dict[str, Any], options: Mapping[str, Any], told: list[st
     if dropped := [
         name for name, value in options.items() if value is not None and name not in known
     ]:
-        told.append(f"these options are dropped: {', '.join(dropped)}")
+        assumptions.append(f"these options are dropped: {', '.join(dropped)}")
 
 
 def _timing(
@@ -284,7 +284,8 @@ def _timing_of_model(
 
 
 def _instant(value: Any) -> datetime:
-    """Django stores a datetime without a time zone as UTC."""
+    """Converts a stored time to a datetime with a time zone. Django stores a datetime without a
+    time zone as UTC."""
     found = value if isinstance(value, datetime) else datetime.fromisoformat(str(value))
     return found if found.tzinfo else found.replace(tzinfo=UTC)
 
@@ -295,7 +296,7 @@ def _cron(fields: Sequence[Field], timezone: str) -> dict[str, Any]:
 
 
 def _text(value: Any) -> str:
-    """The spelling of a field that is a string or a number. Other values have none."""
+    """Returns the spelling of a field that is a string or a number. Other values have none."""
     return re.sub(r"[\s\[\]]", "", str(value)) if isinstance(value, str | int) else ""
 
 

@@ -42,8 +42,8 @@ def field_name(place: int) -> str:
 
 
 def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = False) -> set[int]:
-    """The values that a list of `*`, `a`, `a-b` and `/step` terms selects. `wraps`: a range may run
-    past the end of the field. `has_day_7`: Sunday is also 7. Raises UnsupportedEntry."""
+    """Returns the values that a list of `*`, `a`, `a-b` and `/step` terms selects. `wraps`: a range
+    may run past the end of the field. `has_day_7`: Sunday is also 7. Raises UnsupportedEntry."""
     low, high = LIMITS[place]
     if place == WEEKDAY and has_day_7:
         high = 7
@@ -77,8 +77,8 @@ def _number(place: int, word: str, high: int) -> int:
 
 
 def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
-    """The expression for five fields, or six with the second first. `both_days`: day of month and
-    day of week must both match; otherwise one of them is enough."""
+    """Returns the expression for five fields, or six with the second first. `both_days`: day of
+    month and day of week must both match; otherwise one of them is enough."""
     given = [*fields]
     by_place = dict(enumerate(given, 6 - len(given)))
     texts = {place: spelled(place, field) for place, field in by_place.items()}
@@ -93,7 +93,8 @@ def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
 
 
 def spelled(place: int, field: Field) -> str:
-    """The source's spelling if it means the same in Quorate, and otherwise a list of the values."""
+    """Returns the source's spelling if it means the same in Quorate, and otherwise a list of the
+    values."""
     if not field.selected:
         raise UnsupportedEntry(
             f"the cron field for the {field_name(place)} selects no value, so the schedule never "
@@ -109,7 +110,7 @@ def spelled(place: int, field: Field) -> str:
 
 
 def listed(place: int, selected: Collection[int]) -> str:
-    """Values as a list with ranges, such as `1-5,9`."""
+    """Returns the values as a list with ranges, such as `1-5,9`."""
     low, high = LIMITS[place]
     ordered = sorted(set(selected))
     if ordered == [*range(low, high + 1)]:

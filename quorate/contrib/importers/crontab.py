@@ -81,7 +81,7 @@ def has_user_column(text: str, users: Collection[str] = ()) -> bool:
 
 
 def _sixth_words(text: str) -> Iterator[tuple[int, str, str]]:
-    """The number of each line that has two words after its time fields, and those words."""
+    """Yields the number of each line that has two words after its time fields, and those words."""
     for number, line in enumerate(text.split("\n"), 1):
         stripped = line.strip()
         if stripped and stripped[0] != "#" and not _VARIABLE.match(stripped):
@@ -92,8 +92,8 @@ def _sixth_words(text: str) -> Iterator[tuple[int, str, str]]:
 
 
 def read(text: str, *, timezone: str, users: bool = False, as_worker: bool = False) -> list[Entry]:
-    """The entries of a crontab. `users`: each line names a user before its command. `as_worker`:
-    any worker may run a line, regardless of that user."""
+    """Returns the entries of a crontab. `users`: each line names a user before its command.
+    `as_worker`: any worker may run a line, regardless of that user."""
     return list(_Reader(timezone, users, as_worker).entries(text))
 
 
@@ -216,7 +216,8 @@ class _Reader:
         return assumptions
 
     def _add_comment(self, text: str) -> None:
-        """An empty comment, the column heading or a commented-out line resets the description."""
+        """Adds a comment line to the description. An empty comment, the column heading or a
+        commented-out line resets the description."""
         if _HEADING.fullmatch(text) or not re.search(r"\w", text) or _is_off(text):
             self._comment = []
         else:
@@ -232,7 +233,7 @@ def _is_off(comment: str) -> bool:
 
 
 def _split(line: str) -> tuple[str, str]:
-    """The time fields, and the rest of the line."""
+    """Returns the time fields, and the rest of the line."""
     if line.startswith("@"):
         word = line.split(None, 1)[0]
         return word.lower(), line[len(word) :].strip()
@@ -263,7 +264,8 @@ def _timing(when: str) -> dict[str, Any]:
 
 
 def _field(place: int, text: str) -> str:
-    """Quorate combines the day fields as cron does, so each field can be translated by itself."""
+    """Translates one time field. Quorate combines the day fields as cron does, so each field can be
+    translated by itself."""
     low, high = LIMITS[place]
     if "~" in text:  # In Cronie and OpenBSD, `0~30` is a value that is drawn once.
         return _RANDOM.sub(lambda m: f"H({m[1] or low}-{m[2] or high}){m[3] or ''}", text)
@@ -283,8 +285,8 @@ def _field(place: int, text: str) -> str:
 
 
 def _queue_timeout(when: str) -> float:
-    """How many seconds a run may wait for a worker. Cron skips runs while its machine is off.
-    Without a limit, hundreds of runs would start at once when the first worker connects."""
+    """Returns how many seconds a run may wait for a worker. Cron skips runs while its machine is
+    off. Without a limit, hundreds of runs would start at once when the first worker connects."""
     known = {"@hourly": ("0", "*"), **dict.fromkeys(_KEPT[1:], ("0", "0"))}
     minute, hour = known.get(when) or (*when.split(), "*")[:2]
     if not _ONE_VALUE.fullmatch(minute):
@@ -310,8 +312,8 @@ def _flagged(body: dict[str, Any], flags: str) -> Sequence[str]:
 
 
 def _percent(text: str) -> tuple[str, str | None]:
-    """The command and its standard input. The first unescaped % ends the command, and each later
-    one is a line break. In the command, Debian's cron also turns two backslashes into one."""
+    """Returns the command and its standard input. The first unescaped % ends the command, and each
+    later one is a line break. In the command, Debian's cron also turns two backslashes into one."""
     escaped = re.match(r"(?:[^\\%]|\\.?)*", text)
     assert escaped is not None
     command = re.sub(r"\\([\\%])", r"\1", escaped[0])

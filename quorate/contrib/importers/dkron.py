@@ -43,8 +43,8 @@ def _jobs(documents: Iterable[Document]) -> list[dict[str, Any]]:
 
 
 def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
-    """A job with a parent becomes the `on_success` job of its parent's schedule. `timezone` is that
-    of the Dkron server."""
+    """Converts Dkron jobs to import entries. A job with a parent becomes the `on_success` job of
+    its parent's schedule. `timezone` is that of the Dkron server."""
     jobs = _jobs(documents)
     children: dict[str, list[dict[str, Any]]] = {}
     for job in jobs:
@@ -135,13 +135,15 @@ def _overlap(job: Mapping[str, Any]) -> str:
 
 
 def _following(
-    name: str, children: Mapping[str, list[dict[str, Any]]], told: list[str], above: set[str]
+    name: str, children: Mapping[str, list[dict[str, Any]]], assumptions: list[str], above: set[str]
 ) -> dict[str, Any] | None:
-    """The job that runs after a success of `name`, with its own successors."""
+    """Returns the job that runs after a success of `name`, with its own successors."""
     found = []
     for child in children.get(name, []):
         if _flag(child, "disabled"):
-            told.append(f"{child['name']} is disabled, so it and its own children are left out")
+            assumptions.append(
+                f"{child['name']} is disabled, so it and its own children are left out"
+            )
         else:
             found.append(child)
     if not found:
@@ -156,21 +158,25 @@ def _following(
         raise UnsupportedEntry(
             f"the Dkron job {names[0]} is its own ancestor: correct `parent_job`"
         )
-    told.append(f"{names[0]} runs after each success of {name}, and has no schedule of its own")
+    assumptions.append(
+        f"{names[0]} runs after each success of {name}, and has no schedule of its own"
+    )
     try:
-        body = _work(found[0], told)
+        body = _work(found[0], assumptions)
         if _overlap(found[0]) == "skip":
-            told.append(f"runs of {names[0]} may overlap: `forbid` applies only to a schedule")
+            assumptions.append(
+                f"runs of {names[0]} may overlap: `forbid` applies only to a schedule"
+            )
     except UnsupportedEntry as error:
         raise UnsupportedEntry(
             f"the Dkron child job {names[0]} cannot be imported: {error}"
         ) from None
-    following = _following(names[0], children, told, {*above, names[0]})
+    following = _following(names[0], children, assumptions, {*above, names[0]})
     return {**body, "on_success": following} if following else body
 
 
-def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
-    """The task, payload and options of a job, whether it has a schedule or a parent."""
+def _work(job: Mapping[str, Any], assumptions: list[str]) -> dict[str, Any]:
+    """Returns the task, payload and options of a job, whether it has a schedule or a parent."""
     config = {str(name): value for name, value in (job.get("executor_config") or {}).items()}
     readers = {"shell": _shell, "http": _http}
     if job["executor"] not in readers:
@@ -186,9 +192,11 @@ def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
     if name == "command" and "ENV_JOB_NAME" in config["command"]:  # Dkron sets this variable.
         payload["env"] = {**payload.get("env", {}), "ENV_JOB_NAME": str(job["name"])}
     if name == "http" and "expect_status" not in payload:
-        told.append("an error status fails the job; without expectCode, Dkron accepts any status")
+        assumptions.append(
+            "an error status fails the job; without expectCode, Dkron accepts any status"
+        )
     if config.get("mem_limit"):
-        told.append(f"mem_limit={config['mem_limit']} is dropped")
+        assumptions.append(f"mem_limit={config['mem_limit']} is dropped")
     body: dict[str, Any] = {
         "name": name, "payload": payload, "max_retries": int(retries),
         "timeout_seconds": seconds, "tags": about(str(job.get("displayname") or "")),
@@ -200,17 +208,17 @@ def _work(job: Mapping[str, Any], told: list[str]) -> dict[str, Any]:
         counts.append(int(count) if colon and count.isdecimal() else 0)
     if config.get("su"):
         labels["user"] = str(config["su"]).partition(":")[0]
-        told.append(f"runs as the user of the worker: start that worker as {labels['user']}")
+        assumptions.append(f"runs as the user of the worker: start that worker as {labels['user']}")
     if labels:
         body["requires"] = labels
         flags = " ".join(f"--label {label}={value}" for label, value in labels.items())
-        told.append(f"needs a worker with {flags}")
+        assumptions.append(f"needs a worker with {flags}")
     if not counts or min(count or 2 for count in counts) > 1:
-        told.append("runs on one worker, while Dkron runs it on every matching node")
+        assumptions.append("runs on one worker, while Dkron runs it on every matching node")
     return body
 
 
-def _timing(job: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
+def _timing(job: Mapping[str, Any], timezone: str, assumptions: list[str]) -> dict[str, Any]:
     text = str(job.get("schedule") or "").strip()
     if not text or text == "@manually":
         raise UnsupportedEntry(
@@ -221,10 +229,12 @@ def _timing(job: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
         return {"at": [to_rfc3339(text[4:].strip())]}
     zone = job.get("timezone") or timezone
     if text.startswith("@") and not text.startswith("@every") and zone != timezone:
-        told.append(f"fires in {timezone}, because Dkron ignores the time zone {zone} for {text}")
+        assumptions.append(
+            f"fires in {timezone}, because Dkron ignores the time zone {zone} for {text}"
+        )
         zone = timezone
     if field_count(text) == 5:
-        told.append(
+        assumptions.append(
             "five fields are read as minute to weekday; Dkron itself requires six, beginning "
             "with the seconds"
         )
@@ -232,7 +242,7 @@ def _timing(job: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
     fired_at = None if upcoming.startswith(NEVER) else datetime.fromisoformat(upcoming)
     found = timing(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
     if "every_seconds" in found and fired_at is None:
-        told.append(UNANCHORED)
+        assumptions.append(UNANCHORED)
     return found
 
 

@@ -35,14 +35,15 @@ def timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dic
 
 
 def field_count(text: str) -> int:
-    """The number of cron fields, without a time zone prefix. A descriptor has none."""
+    """Returns the number of cron fields, without a time zone prefix. A descriptor has none."""
     fields = _ZONE.sub("", text).split()
     return 0 if fields and fields[0].startswith("@") else len(fields)
 
 
 def _line(text: str) -> str:
-    """Day of month and day of week must both match only if one of them has a bare star, in any
-    position. A star with a step above 1 does not count, unlike in Quorate."""
+    """Returns the cron expression. Day of month and day of week must both match only if one of them
+    has a bare star, in any position. A star with a step above 1 does not count, unlike in
+    Quorate."""
     texts = [",".join(filter(None, each.split(","))) for each in text.replace("?", "*").split()]
     if len(texts) not in (5, 6):
         raise UnsupportedEntry(

@@ -54,7 +54,7 @@ class UnsupportedEntry(ValueError):
 
 
 def about(text: str) -> list[str]:
-    """A comment or description as a tag, because a schedule has no other field for it."""
+    """Returns a comment or description as a tag, because a schedule has no other field for it."""
     tag = ABOUT + " ".join(text.split())
     if len(tag) > LABEL_CHARACTERS_MAX:
         tag = tag[: LABEL_CHARACTERS_MAX - 1].rstrip() + "…"
@@ -62,8 +62,8 @@ def about(text: str) -> list[str]:
 
 
 def interval(seconds: float, fired_at: datetime | None) -> dict[str, Any]:
-    """An interval that keeps the phase of `fired_at`. The anchor is the same for every fire time of
-    the source, so a later import does not see a change."""
+    """Returns an interval that keeps the phase of `fired_at`. The anchor is the same for every fire
+    time of the source, so a later import does not see a change."""
     if fired_at is None or seconds < 1:
         return {"every_seconds": seconds}
     phase = (fired_at.replace(microsecond=0) - _ORIGIN) % timedelta(seconds=seconds)
@@ -71,7 +71,7 @@ def interval(seconds: float, fired_at: datetime | None) -> dict[str, Any]:
 
 
 def in_zone(line: str, timezone: str, *, gap: str, overlap: str) -> dict[str, Any]:
-    """A cron expression with the source's rule for daylight saving time changes."""
+    """Returns a cron expression with the source's rule for daylight saving time changes."""
     timing: dict[str, Any] = {"schedule": line, "timezone": timezone}
     if timezone not in ("UTC", "Etc/UTC"):
         timing["dst"] = {"gap": gap, "overlap": overlap}

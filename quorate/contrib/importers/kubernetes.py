@@ -41,8 +41,8 @@ def is_kubernetes(documents: Iterable[Document]) -> bool:
 
 
 def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = False) -> list[Entry]:
-    """The CronJobs among the documents. `timezone` is that of the controller manager, which applies
-    to a CronJob without `timeZone`."""
+    """Returns the CronJobs among the documents. `timezone` is that of the controller manager, which
+    applies to a CronJob without `timeZone`."""
     objects = [found for each in _tops(documents) for found in _flattened(each, line_of(each))]
     scheduled = [(line, value) for line, value in objects if _has_schedule(value)]
     values = Values(value for _, value in objects if isinstance(value.get("metadata"), dict))
@@ -70,7 +70,8 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
 
 
 def _tops(documents: Iterable[Document]) -> Iterator[dict[str, Any]]:
-    """The top-level objects. A document may also be an array of them, as `jq .items` prints."""
+    """Yields the top-level objects. A document may also be an array of them, as `jq .items`
+    prints."""
     for _, value in documents:
         for each in value if isinstance(value, list) else [value]:
             if isinstance(each, dict):
@@ -78,7 +79,8 @@ def _tops(documents: Iterable[Document]) -> Iterator[dict[str, Any]]:
 
 
 def _flattened(value: dict[str, Any], line: int) -> Iterator[tuple[int, dict[str, Any]]]:
-    """An object, or the items of a list. The API omits `kind` in the items of a `CronJobList`."""
+    """Yields an object, or the items of a list. The API omits `kind` in the items of a
+    `CronJobList`."""
     kind = str(value.get("kind") or "List")
     if not kind.endswith("List") or not isinstance(value.get("items"), list):
         yield line, value
@@ -89,7 +91,8 @@ def _flattened(value: dict[str, Any], line: int) -> Iterator[tuple[int, dict[str
 
 
 def _has_schedule(value: Mapping[str, Any]) -> bool:
-    """Custom resources with a schedule count too, so that they are refused and not overlooked."""
+    """Returns whether the object is a CronJob or resembles one. Custom resources with a schedule
+    count too, so that they are refused and not overlooked."""
     spec = value.get("spec")
     names = spec.keys() if isinstance(spec, dict) else set()
     return value.get("kind") == "CronJob" or (
@@ -117,8 +120,8 @@ def _shown(value: Mapping[str, Any]) -> str:
     return f"{value['kind']} {_name(value)}: {when}"
 
 
-def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
-    """The timing and policies of the schedule, without the task."""
+def _body(value: Mapping[str, Any], timezone: str, assumptions: list[str]) -> dict[str, Any]:
+    """Returns the timing and policies of the schedule, without the task."""
     if value["kind"] != "CronJob":
         raise UnsupportedEntry(
             f"the Kubernetes resource is a {value['kind']!r}, and only CronJobs are imported: "
@@ -138,7 +141,7 @@ def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
     total = job.get("activeDeadlineSeconds")
     limits = (total, job["template"]["spec"].get("activeDeadlineSeconds"))
     body: dict[str, Any] = {
-        **_timing(value, timezone, told), "overlap": OVERLAPS[policy], "catchup": "one",
+        **_timing(value, timezone, assumptions), "overlap": OVERLAPS[policy], "catchup": "one",
         "max_retries": min(retries, RETRIES_MAX), "retry": RETRY,
         "timeout_seconds": float(min(filter(None, limits), default=WEEK_SECONDS)),
     }  # fmt: skip
@@ -154,14 +157,14 @@ def _body(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str,
     if deadline := spec.get("startingDeadlineSeconds"):
         body["catchup_window_seconds"] = float(deadline)
     if policy == "Forbid":
-        told.append(
+        assumptions.append(
             "a run that is due while another is active is skipped; Kubernetes may start it late, "
             "when the active run ends (--overlap buffer_one does that)"
         )
     if retries > RETRIES_MAX:
-        told.append(f"backoffLimit {retries} is reduced to {RETRIES_MAX} retries")
+        assumptions.append(f"backoffLimit {retries} is reduced to {RETRIES_MAX} retries")
     if "successfulJobsHistoryLimit" in spec or "failedJobsHistoryLimit" in spec:
-        told.append("the history limits are ignored: finished runs are kept for 30 days")
+        assumptions.append("the history limits are ignored: finished runs are kept for 30 days")
     return body
 
 
@@ -182,7 +185,7 @@ def _check_job(job: Mapping[str, Any]) -> None:
             )
 
 
-def _timing(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[str, Any]:
+def _timing(value: Mapping[str, Any], timezone: str, assumptions: list[str]) -> dict[str, Any]:
     spec = value["spec"]
     text = str(spec["schedule"])
     if (count := field_count(text)) not in (0, 5):
@@ -192,39 +195,40 @@ def _timing(value: Mapping[str, Any], timezone: str, told: list[str]) -> dict[st
     fired_at = datetime.fromisoformat(since) if since else None
     found = timing(text, spec.get("timeZone") or timezone, fired_at=fired_at)
     if "every_seconds" in found and fired_at is None:
-        told.append(UNANCHORED)
+        assumptions.append(UNANCHORED)
     return found
 
 
 def _as_pod(
-    value: Mapping[str, Any], seconds: float, is_mixed: bool, told: list[str]
+    value: Mapping[str, Any], seconds: float, is_mixed: bool, assumptions: list[str]
 ) -> dict[str, Any]:
-    """A worker submits Jobs to one namespace, so a label routes the job to the right worker.
-    `is_mixed`: the file has CronJobs of several namespaces."""
+    """Returns the job fields for a CronJob that runs as a pod. A worker submits Jobs to one
+    namespace, so a label routes the job to the right worker. `is_mixed`: the file has CronJobs of
+    several namespaces."""
     namespace = _metadata(value, "namespace")
-    payload = payload_of(value["spec"]["jobTemplate"], namespace, seconds, told)
+    payload = payload_of(value["spec"]["jobTemplate"], namespace, seconds, assumptions)
     body: dict[str, Any] = {"name": "kubernetes", "payload": payload}
     flags = f"--kubernetes {namespace or 'NAMESPACE'}"
     if namespace and (is_mixed or namespace != "default"):
         body["requires"] = {"namespace": namespace}
         flags += f" --label namespace={namespace}"
-    told.append(f"runs as a Kubernetes Job, and needs `quorate worker {flags}`")
+    assumptions.append(f"runs as a Kubernetes Job, and needs `quorate worker {flags}`")
     return body
 
 
 def _as_command(
-    pod: Mapping[str, Any], namespace: str, values: Values, told: list[str]
+    pod: Mapping[str, Any], namespace: str, values: Values, assumptions: list[str]
 ) -> dict[str, Any]:
     payload, notes = _payload(pod, namespace, values)
-    told += notes
+    assumptions += notes
     body: dict[str, Any] = {"name": "command", "payload": payload}
     selector = pod.get("nodeSelector") or {}
     if labels := {name: str(value) for name, value in selector.items() if name not in EVERYWHERE}:
         body["requires"] = labels
-        told.append(f"needs a worker with {_flags('--label', labels)}")
+        assumptions.append(f"needs a worker with {_flags('--label', labels)}")
     if resources := _resources(_container(pod)):
         body["resources"] = resources
-        told.append(f"needs a worker that has {_flags('--resource', resources)} free")
+        assumptions.append(f"needs a worker that has {_flags('--resource', resources)} free")
     return body
 
 
@@ -278,8 +282,8 @@ def _payload(
 
 
 def _resources(container: Mapping[str, Any]) -> dict[str, float]:
-    """The container's requests in the units of workers: cores, megabytes, and devices such as
-    `nvidia.com/gpu` by their last word. For devices, a limit also counts as a request."""
+    """Returns the container's requests in the units of workers: cores, megabytes, and devices such
+    as `nvidia.com/gpu` by their last word. For devices, a limit also counts as a request."""
     declared = container.get("resources") or {}
     limits = {name: each for name, each in (declared.get("limits") or {}).items() if "/" in name}
     found = {}

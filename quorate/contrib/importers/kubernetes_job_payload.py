@@ -22,8 +22,8 @@ APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
 def payload_of(
     job_template: Mapping[str, Any], namespace: str | None, seconds: float, assumptions: list[str]
 ) -> dict[str, Any]:
-    """`seconds` is how long a pod may stay pending. Appends notes to `assumptions`. Raises
-    UnsupportedEntry."""
+    """Converts a job template to a payload for the `kubernetes` task. `seconds` is how long a pod
+    may stay pending. Appends notes to `assumptions`. Raises UnsupportedEntry."""
     template = job_template["spec"]["template"]
     pod = deepcopy(dict(template["spec"]))
     container, *others = pod["containers"]
@@ -71,7 +71,8 @@ def _metadata(template: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _check_strings(container: Mapping[str, Any]) -> None:
-    """Kubernetes rejects an unquoted number here. Report that now, not on every run."""
+    """Checks that the values are strings. Kubernetes rejects an unquoted number here. Report that
+    now, not on every run."""
     for field in ("command", "args"):
         if isinstance(container.get(field), str):
             raise UnsupportedEntry(f"`{field}` must be a list of strings, not one string")
@@ -83,8 +84,8 @@ def _check_strings(container: Mapping[str, Any]) -> None:
 
 
 def _rename(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
-    """The task follows the container named `main`, so the container and references to it get that
-    name."""
+    """Renames the container and references to it to `main`, because the task follows the container
+    of that name."""
     if any(each.get("name") == MAIN for each in pod.get("initContainers") or ()):
         raise UnsupportedEntry(f"an init container has the reserved name {MAIN}: rename it")
     name, container["name"] = container.get("name"), MAIN
@@ -100,7 +101,8 @@ def _rename(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
 
 
 def _without_duplicates(env: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """The task merges variables by name. In Kubernetes the last definition of a name wins."""
+    """Removes duplicate environment variables. The task merges variables by name. In Kubernetes the
+    last definition of a name wins."""
     last = {each["name"]: each for each in env}
     values = " ".join(each.get("value") or "" for each in env)
     for each in env:

@@ -17,7 +17,7 @@ CLASS, STATE, PICKLE = "__apscheduler_class__", "__apscheduler_state__", "__apsc
 
 
 def of_json(value: Mapping[str, Any]) -> Any:
-    """An `object_hook` that unwraps the objects of `export_jobs`. Raises ValueError."""
+    """Unwraps the objects of `export_jobs`, as an `object_hook` for JSON. Raises ValueError."""
     if PICKLE in value:
         return safe_pickle.read(b64decode(value[PICKLE]))
     if CLASS in value:
@@ -26,21 +26,21 @@ def of_json(value: Mapping[str, Any]) -> Any:
 
 
 def made(reference: str, state: Any) -> UnbuiltObject:
-    """An object of the class at `module:name`."""
+    """Returns an object of the class at `module:name`."""
     found = UnbuiltObject(safe_pickle.GlobalName(reference.replace(":", ".")), ())
     found.state = state
     return found
 
 
 def kind(value: Any) -> str:
-    """The name of the value's class, without the module."""
+    """Returns the name of the value's class, without the module."""
     if isinstance(value, UnbuiltObject):
         return value.kind.rpartition(".")[2]
     return type(value).__name__
 
 
 def fields(value: Any) -> dict[str, Any]:
-    """The attributes that the value is pickled with."""
+    """Returns the attributes that the value is pickled with."""
     if isinstance(value, UnbuiltObject):
         return value.fields()
     state = value.__getstate__() if hasattr(value, "__getstate__") else None
@@ -52,7 +52,7 @@ def fields(value: Any) -> dict[str, Any]:
 
 
 def zone_name(value: Any) -> str | None:
-    """The IANA name of a tzinfo, or None if it has none."""
+    """Returns the IANA name of a tzinfo, or None if it has none."""
     if value is None or isinstance(value, str):
         return value
     if isinstance(value, UnbuiltObject):
@@ -77,7 +77,7 @@ def required_zone(value: Any) -> str:
 
 
 def moment_span(value: Any) -> timedelta | None:
-    """A timedelta or a number of seconds as a timedelta, and None for other values."""
+    """Returns a timedelta or a number of seconds as a timedelta, and None for other values."""
     if isinstance(value, UnbuiltObject) and value.kind == "datetime.timedelta":
         return timedelta(*value.args)
     if isinstance(value, (int, float)) and not isinstance(value, bool):
@@ -86,7 +86,7 @@ def moment_span(value: Any) -> timedelta | None:
 
 
 def moment(value: Any) -> datetime | None:
-    """A datetime with its time zone (UTC if it has none), and None for other values."""
+    """Returns a datetime with its time zone (UTC if it has none), and None for other values."""
     found = _datetime(value)
     return found.replace(tzinfo=UTC) if found and found.tzinfo is None else found
 
@@ -99,7 +99,8 @@ def _datetime(value: Any) -> datetime | None:
 
 
 def _tzinfo(value: Any) -> tzinfo:
-    """A pickled time zone. pytz stores the offset that applies to this particular datetime."""
+    """Decodes a pickled time zone. pytz stores the offset that applies to this particular
+    datetime."""
     maker, args = (value.kind, value.args) if isinstance(value, UnbuiltObject) else ("", ())
     if maker == "datetime.timezone":
         return timezone(moment_span(args[0]) or timedelta())
@@ -111,7 +112,8 @@ def _tzinfo(value: Any) -> tzinfo:
 
 
 def _of_bytes(raw: bytes) -> datetime:
-    """The pickled form of a datetime: year, month, day, hour, minute, second, microseconds."""
+    """Decodes the pickled form of a datetime: year, month, day, hour, minute, second,
+    microseconds."""
     if len(raw) != 10:
         raise ValueError("a datetime in the scheduler's pickled data is incomplete")
     fold = raw[2] > 127
@@ -122,7 +124,7 @@ def _of_bytes(raw: bytes) -> datetime:
 
 
 def plain(value: Any, what: str) -> Any:
-    """An argument as a JSON value. Raises UnsupportedEntry."""
+    """Returns an argument as a JSON value. Raises UnsupportedEntry."""
     if isinstance(value, float) and not isfinite(value):
         raise UnsupportedEntry(
             f"{what} is {value}, which JSON cannot represent: pass a string or None"
@@ -144,7 +146,7 @@ def plain(value: Any, what: str) -> Any:
 
 
 def has_dates(value: Any) -> bool:
-    """Whether `plain` turns a date in this value into a string."""
+    """Returns whether `plain` turns a date in this value into a string."""
     if isinstance(value, Mapping | list | tuple):
         return any(map(has_dates, value.values() if isinstance(value, Mapping) else value))
     return isinstance(value, date) or _datetime(value) is not None

@@ -79,12 +79,12 @@ def has_left(view: ScheduleView) -> bool:
 
 
 def is_gone(step: Step) -> bool:
-    """Whether an earlier import has already reported that the entry was removed."""
+    """Returns whether an earlier import has already reported that the entry was removed."""
     return step.does == "pause" and step.before is not None and has_left(step.before)
 
 
 def source_tag(source: str) -> str:
-    """The tag of every schedule that was imported from this source."""
+    """Returns the tag of every schedule that was imported from this source."""
     tag = SOURCE + " ".join(source.split())
     if len(tag) <= LABEL_CHARACTERS_MAX:
         return tag
@@ -98,8 +98,8 @@ def steps(
     stored: Sequence[ScheduleView],
     unread: Iterable[str] = (),
 ) -> list[Step]:
-    """The steps for one source. `stored` are all existing schedules. `unread` are the names of
-    refused entries, which are still in the source and must not be treated as removed."""
+    """Returns the steps for one source. `stored` are all existing schedules. `unread` are the names
+    of refused entries, which are still in the source and must not be treated as removed."""
     tag = source_tag(source)
     own = [view for view in stored if tag in view.tags]
     contents = [content(each) for each in planned]
@@ -156,18 +156,19 @@ def elsewhere(
 
 
 def _path(tag: str) -> str:
-    """The file path in a source tag, without the host. Empty for a source named by --source."""
+    """Returns the file path in a source tag, without the host. The result is empty for a source
+    named by --source."""
     _, _, path = tag.removeprefix(SOURCE).partition(":")
     return path if path.startswith("/") and not path.startswith("//") else ""
 
 
 def _where(body: Mapping[str, Any]) -> str:
-    """A hash of the queue and labels that select the workers."""
+    """Returns a hash of the queue and labels that select the workers."""
     return short_hash([body.get("queue") or "default", body.get("requires") or {}])
 
 
 def _changes(before: ScheduleView, now: str, body: Mapping[str, Any]) -> dict[str, Any]:
-    """The changed fields. Tags that were added by hand are kept."""
+    """Returns the changed fields. Tags that were added by hand are kept."""
     old = next((tag for tag in before.tags if tag.startswith(CONTENT)), "")
     given = [tag for tag in before.tags if not tag.startswith((ABOUT, SOURCE, CONTENT))]
     tags = list(dict.fromkeys([*given, *body["tags"]]))
@@ -175,14 +176,15 @@ def _changes(before: ScheduleView, now: str, body: Mapping[str, Any]) -> dict[st
 
 
 def _is_stray(view: ScheduleView) -> bool:
-    """Whether an active schedule has no source tag, perhaps because its tags were replaced."""
+    """Returns whether an active schedule has no source tag, perhaps because its tags were
+    replaced."""
     return not view.paused and not any(tag.startswith(SOURCE) for tag in view.tags)
 
 
 def _matched(
     planned: Sequence[Planned], contents: Sequence[str], own: Sequence[ScheduleView]
 ) -> dict[int, ScheduleView]:
-    """The matching stored schedule for each index of `planned` that has one."""
+    """Returns the matching stored schedule for each index of `planned` that has one."""
     found: dict[int, ScheduleView] = {}
     pools = [v for v in own if not has_left(v)], [v for v in own if has_left(v)]
     for pool in pools:  # Active schedules are matched before those that an import has paused.
@@ -204,7 +206,7 @@ def _left(found: Mapping[int, ScheduleView], pool: Iterable[ScheduleView]) -> li
 def _match_equal(
     contents: Sequence[str], found: dict[int, ScheduleView], pool: Sequence[ScheduleView]
 ) -> None:
-    """Identical lines match the same number of schedules, in any order."""
+    """Matches identical lines to the same number of schedules, in any order."""
     by_tag: dict[str, list[ScheduleView]] = {}
     for view in pool:
         for tag in view.tags:
@@ -271,12 +273,12 @@ _COMPARED = (
 
 
 def _line(body: Mapping[str, Any]) -> Any:
-    """The time and command of a crontab line, without the variables above it."""
+    """Returns the time and command of a crontab line, without the variables above it."""
     return (_when(body), _command(body)) if body.get("name") == "command" else None
 
 
 def _job(body: Mapping[str, Any]) -> Any:
-    """The time, payload and workers of a crontab line."""
+    """Returns the time, payload and workers of a crontab line."""
     if body.get("name") != "command":
         return None
     return short_hash([_when(body), body.get("payload"), _where(body)])
@@ -300,7 +302,7 @@ def _are_similar(one: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
 
 
 def _command(body: Mapping[str, Any]) -> str:
-    """The command without the shell and the leading `cd`, which most lines share."""
+    """Returns the command without the shell and the leading `cd`, which most lines share."""
     payload = body.get("payload")
     command = payload.get("command") if isinstance(payload, Mapping) else None
     text = command[-1] if isinstance(command, (list, tuple)) and command else command
@@ -308,8 +310,8 @@ def _command(body: Mapping[str, Any]) -> str:
 
 
 def _new_id(each: Planned, source: str, taken: set[str]) -> str:
-    """The entry's name if that is a free id, and otherwise a readable prefix and a hash. A name
-    with a dot is not used, because the part before the dot would be read as a tenant."""
+    """Returns the entry's name if that is a free id, and otherwise a readable prefix and a hash. A
+    name with a dot is not used, because the part before the dot would be read as a tenant."""
     is_good = "." not in each.name and re.match(SCHEDULE_ID, each.name)
     if is_good and each.name not in taken:
         return each.name
@@ -324,7 +326,7 @@ def _new_id(each: Planned, source: str, taken: set[str]) -> str:
 
 
 def _program(body: Mapping[str, Any]) -> str:
-    """The first program of a command line that does more than prepare or guard another."""
+    """Returns the first program of a command line that does more than prepare or guard another."""
     for part in re.split(r"&&|\|\||[;|(){}]", _command(body)):
         for word in part.split():
             name = word.rpartition("/")[2]
@@ -356,7 +358,7 @@ def content(each: Planned) -> str:
 
 
 def name_tag(name: str) -> str:
-    """The prefix of the fingerprint tag of an entry with this name."""
+    """Returns the prefix of the fingerprint tag of an entry with this name."""
     return f"{CONTENT}{short_hash(name)[:8]}"
 
 
@@ -365,8 +367,8 @@ def name_part(tag: str) -> str:
 
 
 def changes(before: str, after: str, body: Mapping[str, Any]) -> dict[str, Any]:
-    """The fields that differ between two fingerprints, with their values in `body`, or None if they
-    were removed. Without an old fingerprint, only timing, task and payload are updated."""
+    """Returns the fields that differ between two fingerprints, with their values in `body`, or None
+    if they were removed. Without an old fingerprint, only timing, task and payload are updated."""
     old, new = (tag.rpartition("-")[2] for tag in (before, after))
     found: dict[str, Any] = {}
     for at, part in enumerate(PARTS if old else PARTS[:3]):

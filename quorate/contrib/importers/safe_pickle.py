@@ -29,7 +29,7 @@ class UnbuiltObject:
         self.state: Any = None
 
     def fields(self) -> dict[str, Any]:
-        """The state as attributes; classes with slots keep it as a pair."""
+        """Returns the state as attributes; classes with slots keep it as a pair."""
         parts = self.state if isinstance(self.state, tuple) else (self.state,)
         return {str(k): v for part in parts if isinstance(part, dict) for k, v in part.items()}
 

@@ -31,7 +31,7 @@ class _Located(dict[Any, Any]):
 
 
 def line_of(value: Any) -> int:
-    """The line of an object that this module has read, or 0."""
+    """Returns the line of an object that this module has read, or 0."""
     return value.line if isinstance(value, _Located) else 0
 
 
@@ -42,7 +42,7 @@ def is_json(text: str) -> bool:
 def json_documents(
     text: str, object_hook: Callable[[dict[str, Any]], Any] | None = None
 ) -> list[Document]:
-    """One value, or several in a row. Raises ValueError."""
+    """Parses one JSON value, or several in a row. Raises ValueError."""
     breaks = [found.start() for found in re.finditer("\n", text)] if "\n" in text.strip() else []
 
     def parse_object(source: tuple[str, int], *arguments: Any) -> tuple[Any, int]:
@@ -64,7 +64,7 @@ def json_documents(
 
 
 def yaml_documents(text: str) -> list[Document]:
-    """The documents of a YAML stream, read as kubectl reads them. Raises ValueError."""
+    """Returns the documents of a YAML stream, read as kubectl reads them. Raises ValueError."""
     try:
         import yaml
     except ImportError:
@@ -79,8 +79,8 @@ def yaml_documents(text: str) -> list[Document]:
 
 
 def _loader(yaml: Any) -> Any:
-    """A safe loader. For Kubernetes, `=`, `2027-01-01` and `12:30` are strings, while PyYAML reads
-    them as a special value, a date and a number in base 60."""
+    """Returns a safe YAML loader. For Kubernetes, `=`, `2027-01-01` and `12:30` are strings, while
+    PyYAML reads them as a special value, a date and a number in base 60."""
     loader: Any = type("Loader", (getattr(yaml, "CSafeLoader", yaml.SafeLoader),), {})
 
     def mapping(self: Any, node: Any) -> Iterator[_Located]:

@@ -51,7 +51,7 @@ class JobFields(logging.Filter):
 
 
 def job_fields(logger: Any, method: str, event: MutableMapping[str, Any]) -> Any:
-    """A structlog processor that adds the job's fields to each event. Put it first. It also copies
+    """Adds the job's fields to each event, as a structlog processor. Put it first. It also copies
     events that bypass `logging` into the job's log."""
     context = _context()
     if context is None:

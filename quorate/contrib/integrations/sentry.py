@@ -42,7 +42,7 @@ class QuorateIntegration(Integration):
 
     @staticmethod
     def setup_once() -> None:
-        """Called by Sentry."""
+        """Installs the integration. Sentry calls this method."""
         if RELEASE < (2, 35):
             raise DidNotEnable("QuorateIntegration needs sentry-sdk 2.35 or newer")
         add_global_event_processor(_without_logged_failure)

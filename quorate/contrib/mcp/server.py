@@ -59,7 +59,7 @@ class Operation(NamedTuple):
 
 
 def operations(document: Mapping[str, Any], *, writes: bool) -> Iterator[Operation]:
-    """The operations that can be tools. Streams and downloads cannot."""
+    """Yields the operations that can be tools. Streams and downloads cannot."""
     schemas = document["components"]["schemas"]
     for path, methods in document["paths"].items():
         for method, spec in methods.items():
@@ -99,8 +99,8 @@ def _operation(
 def _simplified(
     properties: Mapping[str, Any], tool: Tool, schemas: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """The arguments of a common tool, each with a description. Rare arguments are left out of the
-    schema to keep it short, but the cluster still accepts them."""
+    """Returns the arguments of a common tool, each with a description. Rare arguments are left out
+    of the schema to keep it short, but the cluster still accepts them."""
 
     def described(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
         text = tool.arguments.get(name) or ARGUMENTS.get(name) or schema.get("description")
@@ -125,7 +125,7 @@ def _simplified(
 
 
 def _with_definitions(schema: dict[str, Any], schemas: Mapping[str, Any]) -> dict[str, Any]:
-    """The schema with every definition that it refers to."""
+    """Returns the schema with every definition that it refers to."""
     found: dict[str, Any] = {}
     left = [schema]
     while left:
@@ -199,7 +199,7 @@ async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> Non
 
 
 def _missing_flags(operation: Operation | None, *, writes: bool, lists_all: bool) -> str:
-    """The flags that this operation needs, if the server was started without them."""
+    """Returns the flags that this operation needs, if the server was started without them."""
     if operation is None or operation.method == "GET":
         return ""
     if operation.is_always_callable:
@@ -241,8 +241,8 @@ async def call(
 
 
 def _invalid(operation: Operation, arguments: Mapping[str, Any]) -> str:
-    """Why these arguments cannot be sent, or an empty string. An argument that the cluster would
-    ignore is an error: a filter with a wrong name would silently match everything."""
+    """Returns why these arguments cannot be sent, or an empty string. An argument that the cluster
+    would ignore is an error: a filter with a wrong name would silently match everything."""
     for name in sorted(operation.places):
         if name not in arguments:
             return f"{name} is missing. {operation.name} requires it."

@@ -41,7 +41,7 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
     """Submits the batch and returns its outcome. Raises QuorateError if it must be resent later."""
     began_at = time.monotonic()
     try:
-        answer, is_whole = await _submit(transport, claim.batch, claim.rows)
+        answer, is_atomic = await _submit(transport, claim.batch, claim.rows)
     except QuorateError as error:
         if error.code == SETTLED:
             return Outcome(claim)
@@ -57,14 +57,14 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
         # under the same key either returns that attempt's answer or uses the key up. Only then may
         # the rows go into another batch.
         try:
-            answer, is_whole = await _submit(transport, claim.batch, ())
+            answer, is_atomic = await _submit(transport, claim.batch, ())
         except QuorateError:
             raise error from None  # The first error is more informative.
         if not answer.ids:
             return _after_refusal(claim, error, is_invalid)._replace(
-                is_whole=is_whole, seconds=seconds
+                is_whole=is_atomic, seconds=seconds
             )
-    return _outcome_of(claim, answer)._replace(is_whole=is_whole)
+    return _outcome_of(claim, answer)._replace(is_whole=is_atomic)
 
 
 def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outcome:
@@ -79,8 +79,8 @@ def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outco
 
 
 def _forbids_queue(detail: str, row: Row) -> bool:
-    """Whether the relay's API key is limited to other queues. Such a job is not refused, because
-    another relay may have a key for its queue."""
+    """Returns whether the relay's API key is limited to other queues. Such a job is not refused,
+    because another relay may have a key for its queue."""
     queue = re.escape(route_of(row.job).queue)  # the node may put the tenant's name before it
     return re.match(rf"this key is not for queue .([^.]+\.)?{queue}., ", detail) is not None
 
@@ -92,11 +92,11 @@ async def _submit(
     body = as_written(f"[{','.join(map(text_now, rows))}]").encode()
     headers = {"Idempotency-Key": batch, NUMBER_HEADER: batch.rpartition(".")[2]}
     response = await transport.submit_stored_batch(body, headers)
-    is_whole = NUMBER_HEADER in response.headers
-    if not is_whole:
+    is_atomic = NUMBER_HEADER in response.headers
+    if not is_atomic:
         _warn_of_old_feature_level()
     try:
-        return _decode_answer(response.body), is_whole
+        return _decode_answer(response.body), is_atomic
     except msgspec.MsgspecError as error:
         raise QuorateError(f"the node's answer to a batch is malformed: {error}") from error
 
@@ -145,11 +145,11 @@ def _timed(row: Row) -> str:
         asked = msgspec.json.decode(fields["delay_seconds"], type=float)
         delay_seconds = asked - max(0.0, row.age_seconds)
     elif "run_at" in fields:
-        moment = msgspec.json.decode(fields["run_at"], type=datetime).timestamp()
-        if moment > time.time() + NEAR_SECONDS:
+        timestamp = msgspec.json.decode(fields["run_at"], type=datetime).timestamp()
+        if timestamp > time.time() + NEAR_SECONDS:
             return row.job
         del fields["run_at"]
-        delay_seconds = moment - time.time()
+        delay_seconds = timestamp - time.time()
     if delay_seconds is None:
         return row.job
     fields["delay_seconds"] = round(max(0.0, delay_seconds), 3)

@@ -64,7 +64,7 @@ class Connection:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """A transaction that may write, at the isolation level READ COMMITTED."""
+        """Runs the block in a transaction that may write, at the isolation level READ COMMITTED."""
         self._is_in_transaction = True
         try:
             self.do(self._begin())

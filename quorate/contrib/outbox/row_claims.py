@@ -96,7 +96,7 @@ class Claims:
     def __init__(self, database: Database) -> None:
         self._sql = database.dialect
         self._connection = Connection(database)
-        self._floor, self._whole_at = 0, 0.0
+        self._floor, self._full_scan_at = 0, 0.0
         self._lanes: dict[str, Lane] = {}
         self._was_lane = False  # lanes and new rows take turns
         self._reviewed_key = SERIAL
@@ -107,13 +107,13 @@ class Claims:
         self._connection.close()
 
     def is_waiting(self, lane: str) -> bool:
-        """Whether rows wait in this lane, as far as this relay knows."""
+        """Returns whether rows wait in this lane, as far as this relay knows."""
         return lane in self._lanes
 
     def turn(self, outcome: Outcome | None, batch: str, rows_max: int) -> Claim | None:
         """Records the outcome of the last batch and claims the next one, in one transaction."""
         if outcome is not None and outcome.again:
-            self._whole_at = 0.0  # these rows come first
+            self._full_scan_at = 0.0  # these rows come first
         if outcome is None and not self._has_work():
             self.has_moved = False
             return None
@@ -138,7 +138,7 @@ class Claims:
                 is_new = f"SELECT 1 FROM {TABLE} WHERE batch = '' AND id > {floor} LIMIT 1"
                 found = bool(self._ask(is_new))
         if found and not floor:
-            self._whole_at = 0.0  # the claim must look as far back
+            self._full_scan_at = 0.0  # the claim must look as far back
         return found
 
     @contextmanager
@@ -149,14 +149,14 @@ class Claims:
         remove deleted rows, and a scan from the start visits all of them. So the relay scans from
         the start only now and then, to find the rows of long transactions."""
         began_at = time.monotonic()
-        is_whole = began_at >= self._whole_at or not self._sql.keeps_deleted
+        is_full_scan = began_at >= self._full_scan_at or not self._sql.keeps_deleted
         try:
-            yield 0 if is_whole else self._floor
+            yield 0 if is_full_scan else self._floor
         finally:
-            if is_whole:
+            if is_full_scan:
                 ended_at = time.monotonic()
                 pause_seconds = max(WHOLE_EVERY_SECONDS, REST_FACTOR * (ended_at - began_at))
-                self._whole_at = ended_at + pause_seconds
+                self._full_scan_at = ended_at + pause_seconds
 
     def record_outcome(self, outcome: Outcome) -> None:
         """Records an outcome without claiming another batch."""
@@ -471,7 +471,7 @@ class Claims:
             )
             if locked:
                 self._move({row_id: "" for (row_id,) in locked})
-                self._whole_at = 0.0
+                self._full_scan_at = 0.0
 
     def _ask(self, statement: str, *values: Any) -> Sequence[Any]:
         return self._connection.ask(statement, *values)

@@ -53,8 +53,10 @@ def outbox_table(metadata: MetaData) -> Table:
     """
     if (found := metadata.tables.get(TABLE)) is not None:
         return found
-    moment = TIMESTAMP(timezone=True).with_variant(mysql.TIMESTAMP(fsp=6), "mysql", "mariadb")
-    moment = moment.with_variant(Text(), "sqlite")
+    timestamp_type = TIMESTAMP(timezone=True).with_variant(
+        mysql.TIMESTAMP(fsp=6), "mysql", "mariadb"
+    )
+    timestamp_type = timestamp_type.with_variant(Text(), "sqlite")
     name = String(60, collation="C").with_variant(Text(), "sqlite")
     ascii_name = mysql.VARCHAR(60, charset="ascii", collation="ascii_bin")
     table = Table(
@@ -63,14 +65,14 @@ def outbox_table(metadata: MetaData) -> Table:
         Column("id", BigInteger().with_variant(Integer(), "sqlite"), Identity(), primary_key=True),
         Column("job", Text().with_variant(mysql.LONGTEXT(), "mysql", "mariadb"), nullable=False),
         Column("size", Integer, nullable=False),
-        Column("written_at", moment, server_default=_Now(), nullable=False),
+        Column("written_at", timestamp_type, server_default=_Now(), nullable=False),
         Column(
             "batch",
             name.with_variant(ascii_name, "mysql", "mariadb"),
             server_default="",
             nullable=False,
         ),
-        Column("claimed_at", moment),
+        Column("claimed_at", timestamp_type),
         Column("error", Text),
         Index(f"{TABLE}_batch", "batch", "id"),
         schema=BLANK_SCHEMA,

@@ -192,7 +192,8 @@ def converted_column(values: Sequence[Any], types: set[type], kind: Kind) -> Seq
 
 
 def _number(value: Any) -> Decimal:
-    """A float stands for the shortest decimal number that identifies it."""
+    """Convert a value to a Decimal. A float stands for the shortest decimal number that identifies
+    it."""
     text = str(int(value) if isinstance(value, bool) else value).strip()
     if "_" in text:  # Python would read 1_2 as 12.
         raise ValueError(text)
@@ -285,7 +286,7 @@ def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
 
 
 def _timestamp(value: Any, kind: Kind) -> Any:
-    """A value with a time zone is stored in UTC."""
+    """Convert a value for a timestamp column. A value with a time zone is stored in UTC."""
     parsed = _datetime(value)
     naive = parsed.astimezone(UTC).replace(tzinfo=None) if parsed.tzinfo else parsed
     return _with_fraction(naive, value, kind)

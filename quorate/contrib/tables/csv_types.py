@@ -16,10 +16,10 @@ SAMPLE_ROWS = 10_000
 # or "" if the file has to decide.
 WantedKind = Callable[[str], str]
 
-_WHOLE = "(0|[1-9][0-9]*)"
+_INTEGER = "(0|[1-9][0-9]*)"
 NUMBER = {
-    ".": rf"-?({_WHOLE}(\.[0-9]+)?|[0-9](\.[0-9]+[eE][+-]?|[eE][+-])[0-9]{{1,3}})",
-    ",": rf"-?({_WHOLE}|[1-9][0-9]{{0,2}}(\.[0-9]{{3}})+)(,[0-9]+)?",
+    ".": rf"-?({_INTEGER}(\.[0-9]+)?|[0-9](\.[0-9]+[eE][+-]?|[eE][+-])[0-9]{{1,3}})",
+    ",": rf"-?({_INTEGER}|[1-9][0-9]{{0,2}}(\.[0-9]{{3}})+)(,[0-9]+)?",
 }
 DAY, TIME = "[0-9]{4}-[0-9]{2}-[0-9]{2}", r"[ T][0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9]{1,6})?)?"
 _ZONE = "(Z|[+-][0-9]{2}(:?[0-9]{2})?)"
@@ -112,7 +112,8 @@ def _candidate(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
 
 
 def _zeros_are_padding(column: str) -> str:
-    """A trailing zero is padding in 4.0, or if all fractions are equally long, as prices are.
+    """Return an SQL condition for whether the column's trailing zeros are padding. A trailing zero
+    is padding in 4.0, or if all fractions are equally long, as prices are.
 
     Otherwise it may carry meaning, as in the versions 1.1 and 1.10."""
     places = f"nullif(length(split_part({column}, '.', 2)), 0)"

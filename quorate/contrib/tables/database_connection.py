@@ -226,7 +226,9 @@ class SQLiteStore(Store):
             asked = f"SELECT name, type FROM pragma_table_xinfo({MARK})"
             declared = {row[0]: row[1] for row in self.ask(asked, own_name(relation))}
         # Since SQLite 3.41, a view also reports BLOB for a column without a declared type.
-        types = [declared.get(name, told if told != "BLOB" else "") for name, told in found]
+        types = [
+            declared.get(name, reported if reported != "BLOB" else "") for name, reported in found
+        ]
         return [
             Column(name, self._kind(type_name), type_name)
             for (name, _), type_name in zip(found, types, strict=True)
@@ -234,7 +236,8 @@ class SQLiteStore(Store):
 
     @staticmethod
     def _kind(type_name: str) -> Kind:
-        """SQLite accepts any type name. For an unknown name, the values decide."""
+        """Return the kind of a declared type. SQLite accepts any type name. For an unknown name,
+        the values decide."""
         kind = kind_of(type_name)
         if kind.name != "other":
             return kind
@@ -250,14 +253,16 @@ class SQLiteStore(Store):
         return next(name for pattern, name in rules if re.search(pattern, type_name.lower()))
 
     def target_columns(self, table: str) -> list[Column]:
-        """Times are stored as text, which also holds nanoseconds."""
+        """Return the columns of a target table. Times are stored as text, which also holds
+        nanoseconds."""
         return [
             column._replace(kind=column.kind._replace(fraction=NANOSECONDS))
             for column in self.columns(table)
         ]
 
     def dependents(self, table: str) -> list[str]:
-        """Foreign keys have no effect, because this connection does not enable them."""
+        """Describe the triggers that run when rows are deleted. Foreign keys have no effect,
+        because this connection does not enable them."""
         asked = (
             "SELECT name, sql FROM sqlite_master "
             f"WHERE type = 'trigger' AND lower(tbl_name) = lower({MARK})"
@@ -300,7 +305,8 @@ class SQLiteStore(Store):
         return bool(self.ask(asked, own_name(table)))
 
     def has_null(self, relation: str, name: str) -> bool:
-        """NULL sorts first, so an index answers this without a scan."""
+        """Return whether the column contains NULL. NULL sorts first, so an index answers this
+        without a scan."""
         column = quoted(name)
         first = self.ask(f"SELECT {column} FROM {relation} AS r ORDER BY {column} LIMIT 1")
         return bool(first) and first[0][0] is None
@@ -319,8 +325,8 @@ class SQLiteStore(Store):
         )
 
     def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
-        """Without a write-ahead log, a reader blocks writers. In that case the rows are first
-        copied into a temporary table, which is quick."""
+        """Yield the query's rows in batches. Without a write-ahead log, a reader blocks writers. In
+        that case the rows are first copied into a temporary table, which is quick."""
         if self.ask("PRAGMA journal_mode")[0][0] != "wal":
             self.do("DROP TABLE IF EXISTS temp.quorate_stream")
             self.do(f"CREATE TEMP TABLE quorate_stream AS {statement}", *values)
@@ -393,11 +399,13 @@ class DuckDBStore(Store):
         return Kind("decimal", self.DIGITS_MAX, scale)
 
     def has_type(self, type_name: str) -> bool:
-        """A copy of an enum would refuse labels that the source adds later."""
+        """Return whether a target column can use this type. A copy of an enum would refuse labels
+        that the source adds later."""
         return not type_name.startswith("ENUM(")
 
     def columns(self, relation: str) -> list[Column]:
-        """DESCRIBE gives canonical names, also for types that the user has defined."""
+        """Return the table's columns. DESCRIBE gives canonical names, also for types that the user
+        has defined."""
         found = self.ask(f"DESCRIBE SELECT * FROM {relation} AS r")
         return [Column(row[0], self._kind(row[1]), row[1]) for row in found]
 
@@ -639,7 +647,8 @@ class PostgreSQLStore(Store):
         return {row[0]: row[1] for row in found}
 
     def dependents(self, table: str) -> list[str]:
-        """The partitions of a table count as part of it."""
+        """Describe what else is affected when the table's rows are deleted. The partitions of a
+        table count as part of it."""
         found = self.ask(
             f"""
             WITH target AS (SELECT to_regclass({MARK})::oid AS id),

@@ -180,7 +180,8 @@ class TargetFile:
 
 
 def _for_parquet(name: str, type_name: str) -> str:
-    """DuckDB would export 128-bit integers as floats, and cut intervals to milliseconds."""
+    """Return the SQL expression that exports a column to Parquet. DuckDB would export 128-bit
+    integers as floats, and cut intervals to milliseconds."""
     column = quoted(name)
     if type_name == "INTERVAL":
         problem = literal(

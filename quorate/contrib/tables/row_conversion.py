@@ -135,7 +135,8 @@ class Rows:
         return parts
 
     def _learn(self, names: Sequence[str], values_of: Callable[[str], Iterable[Any]]) -> None:
-        """A new column takes its kind from `types`, from the source, or else from its values."""
+        """Determine the kinds of new columns. A new column takes its kind from `types`, from the
+        source, or else from its values."""
         known = {column.name for column in self._columns}
         new = [name for name in names if name not in known]
         if not new:
@@ -161,7 +162,8 @@ class Rows:
         ]
 
     def _fitted(self, batch: Batch) -> Batch:
-        """This runs for every value of a load, so it checks whole columns where it can."""
+        """Convert a batch's values to the kinds of their columns. This runs for every value of a
+        load, so it checks whole columns where it can."""
         columns: list[Sequence[Any]] = list(zip(*batch.rows, strict=True))
         refused: dict[int, str] = {}
         is_changed = False

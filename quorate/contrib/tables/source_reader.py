@@ -153,18 +153,18 @@ class Reader:
         return "ORDER BY " + ", ".join(f"r.{quoted(name)}" for name in self._sorted)
 
     def _pages(self, statement: str, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
-        """Each query starts at the last row of the previous page. Otherwise a second row with the
-        same values would be skipped unnoticed."""
+        """Yield the rows page by page. Each query starts at the last row of the previous page.
+        Otherwise a second row with the same values would be skipped unnoticed."""
         rows = list(self._store.ask(f"{statement} LIMIT {size}", *start))
         following = self._after(self._sorted, ">=") + f" LIMIT {size + 1}"
         while rows:
             yield rows
-            last = self._whole_place(rows[-1])
+            last = self._full_position(rows[-1])
             rows = list(self._store.ask(following, *last))
-            if rows and self._whole_place(rows[0]) == last:
+            if rows and self._full_position(rows[0]) == last:
                 del rows[0]
 
-    def _whole_place(self, row: Row) -> tuple[Any, ...]:
+    def _full_position(self, row: Row) -> tuple[Any, ...]:
         return tuple(row[at] for at in self._places)
 
     def _checked(self, batches: Iterator[list[Row]]) -> Iterator[list[Row]]:
@@ -175,7 +175,7 @@ class Reader:
                 (at,) = self._places
                 places = [row[at] for row in rows]
             else:
-                places = [self._whole_place(row) for row in rows]
+                places = [self._full_position(row) for row in rows]
             if len(set(places)) < len(places) or places[0] == last:
                 names = " and ".join(self._sorted)
                 fix = (

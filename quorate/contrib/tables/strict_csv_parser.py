@@ -58,7 +58,8 @@ def _numbered(lines: Iterable[str], first_line: int) -> Iterator[tuple[int, str]
 def _with_quotes(
     number: int, line: str, following: Iterator[tuple[int, str]], delimiter: str
 ) -> list[str | None]:
-    """Like DuckDB, this allows one space before a quoted value, and any spaces after it."""
+    """Parse a row that contains quotes. Like DuckDB, this allows one space before a quoted value,
+    and any spaces after it."""
     cells: list[str | None] = []
     at = 0
     while True:

@@ -118,7 +118,8 @@ class CursorChecks:
                 )
 
     def _check_values(self, first: Any, last: Any) -> None:
-        """Values of another type or format sort before or after the rest, so two values tell."""
+        """Refuse a cursor column whose values are unsuitable. Values of another type or format sort
+        before or after the rest, so checking the first and the last is enough."""
         name = self._name
         if incremental_cursors.is_random_uuid(first) or incremental_cursors.is_random_uuid(last):
             raise LoadRefused(
@@ -178,7 +179,8 @@ class CursorChecks:
             )
 
     def _check_formats(self, cursor: Place, start: Place) -> Place:
-        """Timestamps stored as text sort by time only if they all have the same format."""
+        """Check the formats of the cursor's timestamps. Timestamps stored as text sort by time only
+        if they all have the same format."""
         near = start[0] if start and incremental_cursors.timestamp_of(start[0]) else self.last
         since = incremental_cursors.moved_back(near, MISSORTED)[:10]
         examples = [*self._reader.format_examples(self._name, since), *cursor[:1]]

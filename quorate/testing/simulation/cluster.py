@@ -95,7 +95,7 @@ class Cluster:
         self._is_stopped = False
         loop.clock.next_s = self._next_s
         loop.clock.is_steady = self._is_steady
-        loop.clock.on_leap.append(self._leapt)
+        loop.clock.on_leap.append(self._on_time_leap)
         loop.network.is_cut = self._is_cut
 
     @property
@@ -198,7 +198,7 @@ class Cluster:
         self._is_stopped = True
         self.loop.clock.next_s = lambda: NEVER
         self.loop.clock.is_steady = lambda: True
-        self.loop.clock.on_leap.remove(self._leapt)
+        self.loop.clock.on_leap.remove(self._on_time_leap)
         with ExitStack() as stack:
             processes = [worker.process for worker in self.workers.values()]
             for process in (*processes, *(node.process for node in self.nodes.values())):
@@ -233,7 +233,7 @@ class Cluster:
                 ahead_s = min(ahead_s, worker._runner.next_stop_s())  # type: ignore[attr-defined]
         return ahead_s
 
-    def _leapt(self, ahead_s: float) -> None:
+    def _on_time_leap(self, ahead_s: float) -> None:
         if (leader := self.leader()) is not None:
             leader.leapt()
 

@@ -173,7 +173,7 @@ class SimConsensus:
             self._end(proposal, ProposalOutcome.APPLIED, result)
 
     def install(self, index: int, chunks: list[bytes]) -> None:
-        """A leader's snapshot replaces this lagging member's state."""
+        """Replaces this lagging member's state with a leader's snapshot."""
         if self.alive and index > self.applied_index and self.role is not Role.LEADER:
             self._machine.restore(iter(chunks))
             self.snapshot = (index, chunks)
@@ -194,10 +194,10 @@ class SimConsensus:
         self.learn(0.0)
 
     def hear_leader(self, delay_s: float) -> None:
-        """The current term and leader reach this member after `delay_s`."""
-        self._later(delay_s, self._heard)
+        """Delivers the current term and leader to this member after `delay_s`."""
+        self._later(delay_s, self._on_leader_contact)
 
-    def _heard(self) -> None:
+    def _on_leader_contact(self) -> None:
         ledger = self._ledger
         leader = ledger.leader
         if not self.alive or self.node_id in ledger.isolated or leader is None or leader is self:
@@ -252,7 +252,7 @@ class SimConsensus:
             if self.node_id in self._ledger.isolated or not self._ledger.has_quorum():
                 await asyncio.sleep(timeout_ms / 1000)
                 raise ReadError(ReadFailure.NO_QUORUM)
-            self._heard()
+            self._on_leader_contact()
             await asyncio.sleep(0)  # The role callback runs in the next loop iteration.
         return self.applied_index
 
@@ -264,11 +264,11 @@ class SimConsensus:
 
     def peers(self) -> list[PeerStatus]:
         return [
-            PeerStatus(peer, self._hears(peer), {"http": peer, **self._meta(peer)}, 0, 0.0)
+            PeerStatus(peer, self._has_contact(peer), {"http": peer, **self._meta(peer)}, 0, 0.0)
             for peer in self._config.peers
         ]
 
-    def _hears(self, peer: str) -> bool:
+    def _has_contact(self, peer: str) -> bool:
         ledger = self._ledger
         member = ledger.members.get(peer)
         is_cut = not ledger.isolated.isdisjoint((peer, self.node_id))

@@ -25,12 +25,12 @@ POLL_S = 1.0  # The real time between two checks of a thread that has not yielde
 class TurnLock:
     """The lock on which a thread waits for its turn. `Condition` wakes it through `release`."""
 
-    __slots__ = ("_lock", "_turns", "is_given")
+    __slots__ = ("_lock", "_thread_scheduler", "is_given")
 
     def __init__(self, turns: ThreadScheduler) -> None:
         self._lock = threading.Lock()
         self._lock.acquire()
-        self._turns = turns
+        self._thread_scheduler = turns
         self.is_given = False
 
     def take(self) -> None:
@@ -41,11 +41,11 @@ class TurnLock:
         """Lets the thread run until it waits or ends. Call this from the event loop."""
         if not self.is_given:
             self.is_given = True
-            self._turns.resume(self._lock.release)
+            self._thread_scheduler.resume(self._lock.release)
 
     def release(self) -> None:
         """Schedules the thread's turn. Any thread may call this."""
-        self._turns.loop.call_soon_threadsafe(self.pass_on)
+        self._thread_scheduler.loop.call_soon_threadsafe(self.pass_on)
 
 
 class ThreadScheduler:
@@ -148,20 +148,20 @@ class SteppedThreads(JobThreads):
 
     def __init__(self, turns: ThreadScheduler) -> None:
         super().__init__()
-        self._turns = turns
+        self._thread_scheduler = turns
 
     def run(self, function: Callable[[], Any], waiter: Future | None = None) -> Future:
         begun: list[asyncio.Future[Any]] = []
         run = super().run
-        self._turns.resume(lambda: begun.append(run(function, waiter)))
+        self._thread_scheduler.resume(lambda: begun.append(run(function, waiter)))
         return begun[0]
 
     def _answer(self, ended: Future, function: Callable[[], Any], waiter: Future | None) -> None:
-        self._turns.begin()
+        self._thread_scheduler.begin()
         try:
             super()._answer(ended, function, waiter)
         finally:
-            self._turns.end()
+            self._thread_scheduler.end()
 
     def _notify(
         self, ended: Future, value: Any, error: BaseException | None, waiter: Future | None
@@ -176,7 +176,7 @@ class SteppedQueue:
     """Replaces the SimpleQueue through which the event loop sends work to a thread."""
 
     def __init__(self, turns: ThreadScheduler) -> None:
-        self._turns = turns
+        self._thread_scheduler = turns
         self._items: deque[Any] = deque()
         self._waiting: TurnLock | None = None
 
@@ -188,8 +188,8 @@ class SteppedQueue:
 
     def get(self, timeout: float | None = None) -> Any:
         if not self._items:
-            self._waiting = TurnLock(self._turns)
-            self._turns.rest(self._waiting)
+            self._waiting = TurnLock(self._thread_scheduler)
+            self._thread_scheduler.rest(self._waiting)
         return self._items.popleft()
 
 

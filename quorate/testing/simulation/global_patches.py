@@ -79,27 +79,27 @@ def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) 
         yield
 
 
-def _seed_randomness(stack: ExitStack, turns: ThreadScheduler, seed: int) -> None:
+def _seed_randomness(stack: ExitStack, scheduler: ThreadScheduler, seed: int) -> None:
     """Seeds `random`, and the entropy source of `uuid` and `secrets`."""
     stack.callback(random.setstate, random.getstate())
     random.seed(seed)
     entropy, drawn = os.urandom, random.Random(f"entropy {seed}")
 
     def urandom(size: int, /) -> bytes:
-        return drawn.randbytes(size) if turns.is_here() else entropy(size)
+        return drawn.randbytes(size) if scheduler.is_here() else entropy(size)
 
     replace(stack, os, "urandom", urandom)
     replace(stack, random, "_urandom", urandom)
 
 
-def _refuse_outside_requests(turns: ThreadScheduler) -> Callable[..., Any]:
+def _refuse_outside_requests(scheduler: ThreadScheduler) -> Callable[..., Any]:
     """Makes a request to a node outside the simulation fail at once. The client would otherwise
     retry as it does during an outage."""
     ask = Transport._ask
 
     async def checked_ask(self: Transport, node: str, *args: Any, **options: Any) -> Any:
         outcome = await ask(self, node, *args, **options)
-        is_own = f"//{NODES}" in node or not turns.is_here()
+        is_own = f"//{NODES}" in node or not scheduler.is_here()
         if not is_own and NO_NETWORK in str(getattr(outcome, "error", "")):
             raise NonRetryable(ELSEWHERE.format(node))
         return outcome

@@ -30,7 +30,7 @@ class FastCommitLedger(Ledger):
     that faults hit entries in flight."""
 
     faults_expected = 0
-    _calm_from_s = 0.0
+    _fault_free_from_s = 0.0
 
     def __init__(self, loop: Any, rng: Random, size: int, clock: VirtualClock) -> None:
         super().__init__(loop, rng, size)
@@ -38,16 +38,22 @@ class FastCommitLedger(Ledger):
 
     def record_fault(self) -> None:
         """Records a fault, which turns on realistic commits for `AFTER_FAULT_S`."""
-        self._calm_from_s = self._clock.awake_s + AFTER_FAULT_S
+        self._fault_free_from_s = self._clock.awake_s + AFTER_FAULT_S
 
     def appended(self, member: SimConsensus) -> None:
-        is_calm = not self.faults_expected and self._clock.awake_s >= self._calm_from_s
-        if not is_calm or self._commit_timer is not None or self.rng.random() < SLOW_PROBABILITY:
+        is_fault_free = not self.faults_expected and self._clock.awake_s >= self._fault_free_from_s
+        if (
+            not is_fault_free
+            or self._commit_timer is not None
+            or self.rng.random() < SLOW_PROBABILITY
+        ):
             super().appended(member)
         elif member.tail and self.is_effective(member):
-            self._commit_timer = self.loop.call_soon(self._commit_calmly, context=member.context)
+            self._commit_timer = self.loop.call_soon(
+                self._commit_fault_free, context=member.context
+            )
 
-    def _commit_calmly(self) -> None:
+    def _commit_fault_free(self) -> None:
         self._commit_timer = None
         leader = self.leader
         if leader is None or not leader.tail or not self.is_effective(leader):

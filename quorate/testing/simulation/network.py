@@ -164,7 +164,7 @@ class Socket:
         return 0
 
     def setsockopt(self, *options: Any) -> None:
-        """There is nothing to set."""
+        """Does nothing, because a simulated socket has no options."""
 
 
 class Line(asyncio.Transport):

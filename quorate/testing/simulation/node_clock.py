@@ -38,7 +38,7 @@ class SimClock:
     elapsed_ms = monotonic_ms
 
     def jump(self, delta_ms: int) -> None:
-        """The wall clock is corrected by `delta_ms`, forward or back."""
+        """Moves the wall clock forward or back by `delta_ms`."""
         self._offset_ms += delta_ms
 
     def set_offset(self, offset_ms: int) -> None:

@@ -68,11 +68,11 @@ def virtual_time(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) ->
 
 
 def _patched(
-    turns: ThreadScheduler, virtual: Callable[..., Any], real: Callable[..., Any]
+    scheduler: ThreadScheduler, virtual: Callable[..., Any], real: Callable[..., Any]
 ) -> Callable[..., Any]:
     @wraps(real)
     def call(*args: Any) -> Any:
-        return virtual(*args) if turns.is_here() else real(*args)
+        return virtual(*args) if scheduler.is_here() else real(*args)
 
     return call
 
@@ -91,7 +91,7 @@ def _imported(names: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
                     yield module, name, value
 
 
-def _replace_now(stack: ExitStack, turns: ThreadScheduler, now_s: Callable[[], float]) -> None:
+def _replace_now(stack: ExitStack, scheduler: ThreadScheduler, now_s: Callable[[], float]) -> None:
     """Patches `datetime.now` and `utcnow` in place, because code holds references to the class.
     `today` calls `time.time`, so it needs no patch."""
     # A class written in C rejects `setattr`, but the garbage collector exposes its dict.
@@ -101,12 +101,12 @@ def _replace_now(stack: ExitStack, turns: ThreadScheduler, now_s: Callable[[], f
     real_now, real_utcnow = table["now"], table["utcnow"]
 
     def now(cls: type[datetime], tz: tzinfo | None = None) -> Any:
-        if turns.is_here():
+        if scheduler.is_here():
             return cls.fromtimestamp(now_s(), tz)
         return real_now.__get__(None, cls)(tz)
 
     def utcnow(cls: type[datetime]) -> Any:
-        if turns.is_here():
+        if scheduler.is_here():
             return cls.fromtimestamp(now_s(), UTC).replace(tzinfo=None)
         return real_utcnow.__get__(None, cls)()
 

@@ -125,7 +125,7 @@ def call_as(process: Process | None, call: Callable[[], T]) -> T:
 def own_task(
     loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **options: Any
 ) -> asyncio.Task[Any]:
-    """A task factory that registers each task with its process."""
+    """Creates a task and registers it with its process. This is the loop's task factory."""
     variables = inherited(options.pop("context", None))
     if variables is None:
         variables = contextvars.copy_context()

@@ -66,7 +66,7 @@ class Ledger:
         return len(self.connected()) * 2 > self.size
 
     def is_effective(self, member: SimConsensus) -> bool:
-        """Whether what this member appends can commit."""
+        """Returns whether the entries that this member appends can commit."""
         return (
             self.leader is member
             and member.alive

@@ -38,7 +38,7 @@ class StallDetector:
         self._cancels = 0
         self._cancelled_in = -1  # The loop iteration of the latest cancellation.
         self._loop = loop
-        self._turns = turns
+        self._thread_scheduler = turns
         self._test = test
         self._ended = threading.Event()
         self._cpu_s = self._begun_cpu_s = self._idle_since_s = 0.0
@@ -49,7 +49,7 @@ class StallDetector:
     def begin(self) -> None:
         self._loop.clock.on_stuck = self.insist
         self._loop.clock.on_leap.append(self._check_test)
-        self._turns.on_wait = self._check_function
+        self._thread_scheduler.on_wait = self._check_function
         is_main = threading.current_thread() is threading.main_thread()
         if SIGNAL is not None and is_main:
             self._before = signal.signal(SIGNAL, _interrupt)
@@ -69,7 +69,7 @@ class StallDetector:
             self._cancel()
 
     def insist(self, why: str) -> None:
-        """Like `stop`, but also cancels a test that is stuck again during its cleanup."""
+        """Acts like `stop`, but also cancels a test that is stuck again during its cleanup."""
         if not self.why:
             self.stop(why)
         elif self._cancelled_in != self._loop.clock.turns:
@@ -136,7 +136,7 @@ class StallDetector:
 
     def _check_function(self, waited_s: float) -> bool:
         """Checks the thread that the loop waits for. Returns True if that thread is stuck."""
-        ident = self._turns.running
+        ident = self._thread_scheduler.running
         cpu_s = _cpu_s(ident)
         if waited_s <= 1.0:
             self._begun_cpu_s = cpu_s
@@ -159,10 +159,10 @@ class StallDetector:
 
     def _watch(self) -> None:
         """Watches from a separate thread for async code that blocks the event loop."""
-        clock, home = self._loop.clock, self._turns.home
+        clock, home = self._loop.clock, self._thread_scheduler.home
         turns, waited_s, cpu_s = -1, 0.0, 0.0
         while not self._ended.wait(1.0):
-            if clock.turns != turns or self._turns.is_waiting:
+            if clock.turns != turns or self._thread_scheduler.is_waiting:
                 turns, waited_s, cpu_s = clock.turns, 0.0, _cpu_s(home)
                 continue
             waited_s += 1.0

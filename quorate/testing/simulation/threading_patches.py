@@ -43,13 +43,13 @@ def stepped_threads(stack: ExitStack, turns: ThreadScheduler) -> None:
     replace(stack, kind, "select", _stepped_select(turns, kind.select))
 
 
-def _stepped_wait(turns: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
+def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
     """Wraps `Condition.wait`, on which Event, Queue, Semaphore and Future are built."""
 
     def wait(self: Any, timeout: float | None = None) -> bool:
-        if not turns.is_here():
+        if not scheduler.is_here():
             return real(self, timeout)
-        if not turns.is_stepped():
+        if not scheduler.is_stepped():
             if real(self, BLOCKED_S if timeout is None else min(timeout, BLOCKED_S)):
                 return True
             if timeout is None:
@@ -62,14 +62,14 @@ def _stepped_wait(turns: ThreadScheduler, real: Callable[..., bool]) -> Callable
             raise RuntimeError("cannot wait on un-acquired lock")
         if timeout is not None and timeout <= 0:
             return False
-        baton = TurnLock(turns)
+        baton = TurnLock(scheduler)
         self._waiters.append(baton)
         held = self._release_save()
         try:
             timer = None
             if timeout is not None:
-                timer = turns.loop.call_later(timeout, baton.pass_on)
-            turns.rest(baton)
+                timer = scheduler.loop.call_later(timeout, baton.pass_on)
+            scheduler.rest(baton)
             if timer is not None:
                 timer.cancel()
         finally:
@@ -83,33 +83,33 @@ def _stepped_wait(turns: ThreadScheduler, real: Callable[..., bool]) -> Callable
 
 
 def _stepped_start(
-    turns: ThreadScheduler,
+    scheduler: ThreadScheduler,
     real: Callable[..., None],
     ended: WeakKeyDictionary[Thread, threading.Event],
 ) -> Callable[..., None]:
     def start(self: Thread) -> None:
-        if not turns.is_here() or not _takes_turns(self):
-            _outside(turns, partial(real, self))
+        if not scheduler.is_here() or not _joins_simulation(self):
+            _outside(scheduler, partial(real, self))
             return
-        run, baton, over = self.run, turns.new_thread(), threading.Event()
+        run, baton, over = self.run, scheduler.new_thread(), threading.Event()
         variables = contextvars.Context()
         variables.run(PROCESS.set, PROCESS.get())
         variables.run(SEES_SKIPPED_TIME.set, SEES_SKIPPED_TIME.get())
 
-        def take_turns(_: Thread) -> None:
+        def run_scheduled(_: Thread) -> None:
             try:
-                if turns.begin_with(baton):
+                if scheduler.begin_with(baton):
                     with suppress(ThreadStopped):
                         variables.run(run)
             finally:
                 over.set()
-                turns.end()
+                scheduler.end()
 
         # This must be a bound method, because tracers such as Sentry wrap its function.
-        self.run = MethodType(take_turns, self)  # type: ignore[method-assign]
-        _outside(turns, partial(real, self))
+        self.run = MethodType(run_scheduled, self)  # type: ignore[method-assign]
+        _outside(scheduler, partial(real, self))
         ended[self] = over
-        if turns.is_stepped():
+        if scheduler.is_stepped():
             baton.release()
         else:
             baton.pass_on()
@@ -117,20 +117,20 @@ def _stepped_start(
     return start
 
 
-def _outside(turns: ThreadScheduler, begin: Callable[[], None]) -> None:
+def _outside(scheduler: ThreadScheduler, begin: Callable[[], None]) -> None:
     """Starts a thread while the caller waits in real time. A new thread signals that it has started
     before it waits for its turn."""
     ident = threading.get_ident()
-    is_stepped = ident in turns.threads
-    turns.threads.pop(ident, None)
+    is_stepped = ident in scheduler.threads
+    scheduler.threads.pop(ident, None)
     try:
         begin()
     finally:
         if is_stepped:
-            turns.threads[ident] = None
+            scheduler.threads[ident] = None
 
 
-def _takes_turns(thread: Thread) -> bool:
+def _joins_simulation(thread: Thread) -> bool:
     """Returns whether a thread joins the simulation. The threads of nodes and workers, and the
     daemon threads of libraries, do not."""
     if isinstance(thread, PoolThread):
@@ -141,13 +141,13 @@ def _takes_turns(thread: Thread) -> bool:
 
 
 def _stepped_join(
-    turns: ThreadScheduler,
+    scheduler: ThreadScheduler,
     real: Callable[..., None],
     ended: WeakKeyDictionary[Thread, threading.Event],
 ) -> Callable[..., None]:
     def join(self: Thread, timeout: float | None = None) -> None:
         over = ended.get(self)
-        if over is None or not turns.is_here() or over.wait(timeout):
+        if over is None or not scheduler.is_here() or over.wait(timeout):
             real(self, timeout)
 
     return join
@@ -212,10 +212,10 @@ def _answer(
 
 
 def _stepped_submit(
-    turns: ThreadScheduler, real: Callable[..., Any], pools: WeakKeyDictionary[Pool, Calls]
+    scheduler: ThreadScheduler, real: Callable[..., Any], pools: WeakKeyDictionary[Pool, Calls]
 ) -> Callable[..., Any]:
     def submit(self: Pool, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not turns.is_here():
+        if not scheduler.is_here():
             return real(self, fn, *args, **kwargs)
         if self._shutdown:
             raise RuntimeError("cannot schedule new futures after shutdown")
@@ -227,10 +227,10 @@ def _stepped_submit(
 
 
 def _stepped_shutdown(
-    turns: ThreadScheduler, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
+    scheduler: ThreadScheduler, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
 ) -> Callable[..., None]:
     def shutdown(self: Pool, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        left = [*pools[self].left] if self in pools and turns.is_here() else []
+        left = [*pools[self].left] if self in pools and scheduler.is_here() else []
         if cancel_futures:
             for future in left:
                 future.cancel()
@@ -241,14 +241,14 @@ def _stepped_shutdown(
     return shutdown
 
 
-def _stepped_select(turns: ThreadScheduler, real: Callable[..., Any]) -> Callable[..., Any]:
+def _stepped_select(scheduler: ThreadScheduler, real: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps `select`, so that `asyncio.run` inside a synchronous function waits in virtual time."""
 
     def select(self: Any, timeout: float | None = None) -> Any:
-        if timeout is None or timeout <= 0 or not turns.is_stepped():
+        if timeout is None or timeout <= 0 or not scheduler.is_stepped():
             return real(self, timeout)
         if not (ready := real(self, 0)):
-            turns.pause(timeout)
+            scheduler.pause(timeout)
             ready = real(self, 0)
         return ready
 

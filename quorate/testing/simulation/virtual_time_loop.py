@@ -72,7 +72,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def run_virtual(main: Coroutine[Any, Any, T]) -> T:
-    """`asyncio.run` on a virtual loop. Raises StuckError for a deadlock or a livelock."""
+    """Runs a coroutine like `asyncio.run`, on a virtual loop. Raises StuckError for a deadlock or a
+    livelock."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main)
 

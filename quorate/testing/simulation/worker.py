@@ -86,12 +86,12 @@ class SimulatedWorker(Worker):
     ) -> None:
         super().__init__(app, slots=slots, name=process.name, grace=0)
         self.process = process
-        self._turns = turns
+        self._thread_scheduler = turns
 
     def _tools(self, watchdog: Any) -> Tools:
         tools = Tools(self.slots)
         tools.nodes = self.nodes
-        tools._threads = threads = SteppedThreads(self._turns)
+        tools._threads = threads = SteppedThreads(self._thread_scheduler)
         self.process.on_kill[threads.close] = None
         return tools
 

@@ -3,6 +3,9 @@
 It guards against SSRF by checking the IP address of every connection, including after redirects and
 DNS changes. It uses the environment's proxies, and limits time and response size. It imports
 neither the client nor the server.
+
+`Outgoing` sends requests under `AddressRules` and returns an `Answer`. After `NotAnswered` a retry
+may succeed; after `NotAllowed` it cannot.
 """
 
 from __future__ import annotations

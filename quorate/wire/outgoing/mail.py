@@ -69,7 +69,7 @@ class Delivery:
         self._mail = mail
         self._rules = rules
         self._line: socket.socket | None = None
-        self._spoken: _Server | None = None
+        self._smtp: _Server | None = None
         self._is_over = False
 
     def run(self) -> None:
@@ -97,7 +97,7 @@ class Delivery:
         """Aborts `run` from another thread, by shutting down its sockets."""
         self._is_over = True
         # After STARTTLS the socket is a different object.
-        for line in (self._line, None if self._spoken is None else self._spoken.sock):
+        for line in (self._line, None if self._smtp is None else self._smtp.sock):
             if line is not None:
                 with suppress(OSError):  # it is closed already
                     line.shutdown(socket.SHUT_RDWR)
@@ -112,7 +112,7 @@ class Delivery:
             except (smtplib.SMTPException, OSError) as error:
                 troubles.append(f"{address}: {_describe(error)}")
                 continue
-            self._spoken = server
+            self._smtp = server
             try:
                 server.sign_on(at.user, at.password)
             except BaseException:

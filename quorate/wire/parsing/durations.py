@@ -17,7 +17,7 @@ _LONG = ("mo", "mon", "month", "months", "y", "yr", "yrs", "year", "years")
 
 _NUMBER = r"\d+(?:\.\d*)?|\.\d+"
 _PART = re.compile(rf"({_NUMBER})\s*([a-z]+)\s*", re.IGNORECASE)
-_WHOLE = re.compile(rf"(?:(?:{_NUMBER})\s*[a-z]+\s*)+", re.IGNORECASE)
+_DURATION = re.compile(rf"(?:(?:{_NUMBER})\s*[a-z]+\s*)+", re.IGNORECASE)
 # ISO 8601, where a comma may stand for the point.
 _AMOUNT = r"(?:(\d+(?:[.,]\d+)?){})?"
 _ISO = re.compile(
@@ -44,7 +44,7 @@ def parse_duration(text: str) -> float:
         if years or months:
             raise ValueError(f"cannot read {text!r} as a duration: {NO_LENGTH}")
         return sum(count * unit for count, unit in zip(rest, _ISO_SECONDS, strict=True))
-    if not _WHOLE.fullmatch(stripped):
+    if not _DURATION.fullmatch(stripped):
         raise _unreadable(text)
     parts = _PART.findall(stripped)
     units = [unit.lower() for _, unit in parts]

@@ -58,15 +58,16 @@ def _spelled(text: bytes, marker: str, start: bytes) -> bytes:
 
 
 def resolved_payload(payload: bytes, marker: str) -> bytes:
-    """The payload as it is stored. If it has an explicit reference, all its other text is data."""
+    """Returns the payload as it is stored. If it has an explicit reference, all its other text is
+    data."""
     if marker.encode() not in payload:
         return without_explicit(payload)
     return _spelled(quoted(payload), marker, EXPLICIT)
 
 
 def resolved(body: bytes, marker: str) -> bytes:
-    """The request body with the stored spelling in each of its payloads. The body is JSON, or one
-    JSON value per line; the decoder reports anything else later. Raises Misplaced."""
+    """Returns the request body with the stored spelling in each of its payloads. The body is JSON,
+    or one JSON value per line; the decoder reports anything else later. Raises Misplaced."""
     body = without_explicit(body)
     try:
         return _resolved(body.strip(), marker, DEPTH_MAX)
@@ -102,6 +103,6 @@ def _field(key: str, text: bytes, marker: str, depth: int) -> bytes:
 
 
 def with_marker(text: bytes, marker: str) -> bytes:
-    """The inverse of `resolved`, for a request that was stored on its way to the cluster."""
+    """Reverses `resolved`, for a request that was stored on its way to the cluster."""
     pattern = re.escape(EXPLICIT) + b"(%b)" % NAME.encode()
     return re.sub(pattern, lambda found: reference(found[1].decode(), marker).encode(), text)

@@ -48,12 +48,12 @@ _items_of = msgspec.json.Decoder(list[Raw]).decode
 
 
 def named_in(payload: bytes) -> set[str]:
-    """The names in the payload's explicit references and text references."""
+    """Returns the names in the payload's explicit references and text references."""
     return {name.decode() for name in _REFERENCE.findall(payload)}
 
 
 def explicit_in(payload: bytes) -> set[str]:
-    """The names in the payload's explicit references."""
+    """Returns the names in the payload's explicit references."""
     return {name.decode() for name in _EXPLICIT.findall(payload)}
 
 
@@ -62,18 +62,20 @@ def has_text_reference(payload: bytes) -> bool:
 
 
 def mentioned_in(text: bytes) -> set[str]:
-    """Every name that follows `secret://` once the JSON text is decoded, in any spelling."""
+    """Returns every name that follows `secret://` once the JSON text is decoded, in any
+    spelling."""
     plain = _ESCAPED_ASCII.sub(lambda found: bytes([int(found[1], 16)]), text)
     return {name.decode() for name in _MENTION.findall(plain)}
 
 
 def filled(payload: bytes, values: dict[str, bytes]) -> bytes:
-    """The payload with values in place of references. A value is the inside of a JSON string."""
+    """Returns the payload with values in place of references. A value is the inside of a JSON
+    string."""
     return _REFERENCE.sub(lambda found: values.get(found[1].decode(), found[0]), payload)
 
 
 def quoted(text: bytes) -> bytes:
-    """The same JSON value, spelled so that nothing in it refers to a secret."""
+    """Returns the same JSON value, spelled so that nothing in it refers to a secret."""
     return _START.sub(lambda _: QUOTED, text) if text.find(MARK) >= 0 else text
 
 
@@ -83,7 +85,8 @@ def with_names_quoted(text: bytes, names: Container[str]) -> bytes:
 
 
 def strings_in(text: bytes) -> set[str]:
-    """The strings and keys of a JSON text that contain `secret://` once they are decoded."""
+    """Returns the strings and keys of a JSON text that contain `secret://` once they are
+    decoded."""
     if not mentioned_in(text):
         return set()
     strings = map(msgspec.json.decode, _STRING.findall(text))
@@ -106,7 +109,8 @@ def without_explicit(text: bytes) -> bytes:
 
 
 def respelled(new: bytes, old: bytes) -> bytes:
-    """The payload `new`, an edited copy of `old`, with the spellings that the editor has lost.
+    """Returns the payload `new`, an edited copy of `old`, with the spellings that the editor has
+    lost.
 
     A string that has the same value at the same place gets its old spelling. Everywhere else, a
     name stays a text reference only if `old` did not have it in another spelling."""

@@ -26,8 +26,8 @@ def filled(text: str, value: Value) -> str:
 def filled_url(url: str, value: Value, reference: re.Pattern[str] = REFERENCE) -> str:
     """Replaces secret references in an HTTP URL, escaping each value for its position. If the whole
     URL is one reference, its value is returned unescaped."""
-    if whole := reference.fullmatch(url):
-        return value(whole[1])
+    if full_match := reference.fullmatch(url):
+        return value(full_match[1])
     bare = reference.sub(lambda found: "s" * len(found[0]), url)  # This keeps all offsets.
     start = bare.find("://") + 3
     host_end = next((at for at in range(start, len(bare)) if bare[at] in ENDS_HOST), len(bare))

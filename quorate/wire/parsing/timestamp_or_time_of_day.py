@@ -20,8 +20,8 @@ def past_moment(text: str, now: datetime | None = None) -> datetime:
     if found := OF_DAY.fullmatch(text.strip()):
         now = now or datetime.now(UTC)
         hour, minute, second = (int(part or 0) for part in found.groups())
-        moment = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
-        return moment - timedelta(days=moment > now)
+        timestamp = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
+        return timestamp - timedelta(days=timestamp > now)
     try:
         return parse_moment(text)
     except ValueError as error:

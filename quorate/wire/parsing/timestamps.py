@@ -15,16 +15,16 @@ def parse_moment(text: str) -> datetime:
     """Parses a timestamp. Raises ValueError if it is invalid or has neither offset nor zone."""
     named = _NAMED.fullmatch(text.strip())
     time, zone = named.groups() if named else (text, None)
-    moment = _parsed(time, text)
+    timestamp = _parsed(time, text)
     try:
         if zone is not None:
-            moment = _in_zone(moment, zone, text)
-        if moment.tzinfo is None:
+            timestamp = _in_zone(timestamp, zone, text)
+        if timestamp.tzinfo is None:
             raise ValueError(f"the timestamp {text!r} needs a zone: {EXAMPLE}")
-        moment.astimezone(UTC)  # This can overflow in the years 1 and 9999.
+        timestamp.astimezone(UTC)  # This can overflow in the years 1 and 9999.
     except OverflowError:
         raise ValueError(f"{text!r} is outside the years 1 to 9999 in UTC") from None
-    return moment
+    return timestamp
 
 
 def _parsed(time: str, text: str) -> datetime:
@@ -36,7 +36,7 @@ def _parsed(time: str, text: str) -> datetime:
         raise ValueError(f"cannot read {text!r} as an RFC 3339 time: {EXAMPLE}") from None
 
 
-def _in_zone(moment: datetime, name: str, text: str) -> datetime:
+def _in_zone(timestamp: datetime, name: str, text: str) -> datetime:
     """Applies the zone `name` to a timestamp. Raises ValueError if the offset contradicts the zone,
     or if the local time is ambiguous."""
     from zoneinfo import ZoneInfo
@@ -47,19 +47,19 @@ def _in_zone(moment: datetime, name: str, text: str) -> datetime:
         raise ValueError(
             f"the timestamp {text!r} is invalid: there is no time zone {name!r}"
         ) from None
-    if moment.tzinfo is None:
-        first, second = (moment.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
+    if timestamp.tzinfo is None:
+        first, second = (timestamp.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if first.utcoffset() != second.utcoffset():
             raise ValueError(
                 f"the local time {text!r} is skipped or comes twice in {name}, because the clocks "
                 "change: add its offset"
             )
         return first
-    is_utc = not moment.utcoffset()
-    if not is_utc and moment.astimezone(zone).utcoffset() != moment.utcoffset():
-        there = moment.astimezone(zone).isoformat()
+    is_utc = not timestamp.utcoffset()
+    if not is_utc and timestamp.astimezone(zone).utcoffset() != timestamp.utcoffset():
+        there = timestamp.astimezone(zone).isoformat()
         raise ValueError(
             f"the UTC offset does not match the time zone in {text!r}: this moment is {there} in "
             f"{name}; correct the offset or the zone"
         )
-    return moment
+    return timestamp

@@ -75,7 +75,7 @@ class DataFolder:
     """One process's access to the data folder. It hosts the node between `take` and `release`."""
 
     def __init__(self, given: Mapping[str, Any]) -> None:
-        """`given` holds the node settings that were set explicitly."""
+        """Sets up the data folder. `given` holds the node settings that were set explicitly."""
         self._given = dict(given)
         self.folder = Path(given.get("data", "data"))
         self.folder.mkdir(parents=True, exist_ok=True)

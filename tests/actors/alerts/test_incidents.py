@@ -56,7 +56,7 @@ def test_turns() -> None:
     def turn(
         incident: Incident | None, reached: bool, now_ms: int, calm_ms: int = 0
     ) -> Move | None:
-        return next_move(ALERT, incident, reached=reached, calm_ms=calm_ms, now_ms=now_ms)
+        return next_move(ALERT, incident, reached=reached, clear_for_ms=calm_ms, now_ms=now_ms)
 
     firing = Incident(1, "night", "report", "", 5, 5, 5)
     assert turn(None, False, 9) is None

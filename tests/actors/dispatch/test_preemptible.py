@@ -28,14 +28,14 @@ class Known:
     def known_s(self, queue: str, name: str) -> float | None:
         return USUAL_S.get(name)
 
-    def look(self) -> None:
+    def reload_if_due(self) -> None:
         """It never changes."""
 
 
 async def leading() -> Rig:
     rig = Rig()
     await rig.lead([rig.dispatcher])
-    rig.registry.capacity.stakes.run_times = Known()
+    rig.registry.capacity.preemption_costs.run_times = Known()
     return rig
 
 

@@ -44,5 +44,5 @@ async def test_a_queue_gets_as_much_as_it_weighs(is_keyed: bool) -> None:
     assert ran_s["paid"] / ran_s["free"] == pytest.approx(3, rel=0.1)
     await rig.proposer.propose(SetLimit("queue", "paid", weight=0))
     await asyncio.sleep(0.1)
-    assert rig.ready.turns is None
+    assert rig.ready.fair_share is None
     await rig.resign()

@@ -28,7 +28,7 @@ class Raft:
             lambda _, after: known[after - 1 :] if after else None,
         )
 
-    async def whole(self) -> None:
+    async def between_entries(self) -> None:
         """No entry is booked in part."""
 
     def forget(self, *listeners: Callable[..., None]) -> None:

@@ -72,7 +72,7 @@ async def test_who_comes_back_sees_nothing_older_than_before(api):
 def test_a_slow_reader_is_told_to_reload():
     reader = Reader()
     for number in range(WAITING_MAX + 5):
-        reader.tell(b"%d" % number)
+        reader.send(b"%d" % number)
         if reader.is_late:
             break
     assert number == WAITING_MAX

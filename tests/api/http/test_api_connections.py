@@ -105,7 +105,7 @@ async def test_who_goes_on_in_time_is_answered(served: Served) -> None:
     (there,) = served.server.connections
     for byte in request[40:]:
         slow.send(bytes((byte,)))
-        await until(lambda: there._was_heard)
+        await until(lambda: there._has_received_data)
         there._check_stalled()
     assert (await slow.answer())[0] == 201
 

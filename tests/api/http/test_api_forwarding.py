@@ -50,7 +50,7 @@ async def test_bodies_of_any_size_pass_both_ways(pair):
     answer = await follower("POST", "/v1/jobs/batch", jobs)
     assert (answer.status, len(answer.json["ids"])) == (201, 1000)
     page = await follower("GET", "/v1/jobs?limit=500")
-    assert len(page.raw) > forwarding.WHOLE_BYTES_MAX
+    assert len(page.raw) > forwarding.BUFFERED_BYTES_MAX
     assert page.raw == (await leader("GET", "/v1/jobs?limit=500")).raw
 
     async def pieces():
@@ -251,7 +251,7 @@ async def test_a_silent_leader_is_given_up(api, node, monkeypatch):
         return web.Response()
 
     for row in TABLE:
-        monkeypatch.setitem(row.__dict__, "patience_s", 0.05)
+        monkeypatch.setitem(row.__dict__, "forward_timeout_s", 0.05)
     async with leader_that(silent) as url:
         node.follow("a", url)
         answer = await api("POST", "/v1/jobs", T)
@@ -350,7 +350,7 @@ def forwarding_of(node):
 
 async def test_a_leader_that_takes_no_body_is_given_up(tmp_path, monkeypatch):
     for row in TABLE:
-        monkeypatch.setitem(row.__dict__, "patience_s", 0.2)
+        monkeypatch.setitem(row.__dict__, "forward_timeout_s", 0.2)
 
     async def deaf(reader, writer):
         await stop.wait()

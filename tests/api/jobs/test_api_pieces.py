@@ -37,7 +37,7 @@ async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node,
     monkeypatch.setattr(pieces, "JOB_BYTES_MAX", 2_000)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
-    board = node.services.live.pieces
+    board = node.services.live.streams
 
     def send(number: int, texts: list[bytes], **more: Any) -> None:
         board.take(worker.id, [PiecesItem(job_id, 1, number, texts, **more)])
@@ -90,7 +90,7 @@ async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, no
     async with api.client.get(path) as answer:
         for number in range(1, 101):
             item = PiecesItem(job_id, 1, number, [text])
-            node.services.live.pieces.take(worker.id, [item])
+            node.services.live.streams.take(worker.id, [item])
             raw = b""
             while b"id: p1.%d\n" % number not in raw:
                 raw = raw[-100:] + await answer.content.readany()
@@ -106,7 +106,7 @@ async def test_what_no_node_has_any_more_is_a_gap(api, node, monkeypatch):
     await worker.take()
     for number in range(1, 101):
         item = PiecesItem(job_id, 1, number, [b"%d" % number])
-        node.services.live.pieces.take(worker.id, [item])
+        node.services.live.streams.take(worker.id, [item])
     await node.registry.complete(worker.id, [job_id], [1], None, None)
     path = f"/v1/jobs/{job_id}/events"
     gap, first, *rest = told((await api("GET", path)).raw)
@@ -120,7 +120,7 @@ async def test_a_new_leader_takes_pieces_of_ended_jobs_from_who_ran_them(api, no
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     await node.registry.complete(worker.id, [job_id], [1], None, None)
-    path, board = f"/v1/jobs/{job_id}/events", node.services.live.pieces
+    path, board = f"/v1/jobs/{job_id}/events", node.services.live.streams
     board.take(worker.id + 1, [PiecesItem(job_id, 1, 1, [b'"forged"'])])
     assert told((await api("GET", path)).raw) == ["END"]
     item = PiecesItem(job_id, 1, 3, [b'"late"'])
@@ -156,7 +156,7 @@ async def second_attempt(api, node) -> tuple[int, Any]:
     await worker.take()
     await node.services.proposer.propose(ReleaseJobs(worker.id, [job_id], [1]))
     await worker.take()
-    node.services.live.pieces._leads_since_ms = float("inf")
+    node.services.live.streams._leads_since_ms = float("inf")
     return job_id, worker
 
 
@@ -167,7 +167,7 @@ async def test_a_new_leader_reports_a_gap_only_if_the_earlier_attempt_sent_more(
 ):
     monkeypatch.setattr(pieces, "YOUNG_S", float("inf"))
     job_id, worker = await second_attempt(api, node)
-    board = node.services.live.pieces
+    board = node.services.live.streams
     board.take(
         worker.id, [PiecesItem(job_id, 2, 1, [b"7"]), PiecesItem(job_id, 2, 2, [], is_last=True)]
     )
@@ -189,6 +189,6 @@ async def test_a_last_attempt_that_sends_nothing_leaves_no_gap(api, node, monkey
     job_id, worker = await second_attempt(api, node)
     await node.registry.complete(worker.id, [job_id], [2], None, None)
     if has_sent:
-        node.services.live.pieces.note_end(job_id, 2, 5)
+        node.services.live.streams.note_end(job_id, 2, 5)
     raw = (await api("GET", f"/v1/jobs/{job_id}/events", **{"Last-Event-ID": "p2.0"})).raw
     assert told(raw) == [("gap", {"pieces": None})] * has_sent + ["END"]

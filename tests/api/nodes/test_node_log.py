@@ -57,7 +57,7 @@ async def test_backups_are_sent_where_they_alone_reach_so_far(
     async with local_node(data) as url, Client(url) as client:
         await client.backups.save(tmp_path / "all.tar")
     with closing(NodeLog(data, START_MS, backups)) as log, file.open("wb") as tar:
-        tar.writelines(log.pieces())
+        tar.writelines(log.chunks())
     assert main(["bisect", "--until", "concurrency(mail) < 50", str(file)]) == 0
     assert json.loads(capsys.readouterr().out)["did"][0]["by"] == "ann (0123)"
 

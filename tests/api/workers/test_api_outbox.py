@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, cast
 
 from cluster.api.workers import frame_codec
-from cluster.api.workers.frame_queue import AT_ONCE_BYTES, PULSE_MOMENTS, FrameQueue
+from cluster.api.workers.frame_queue import AT_ONCE_BYTES, PULSE_SLOTS, FrameQueue
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 TTL_S = 3.0
@@ -60,11 +60,11 @@ async def test_heartbeats_fill_silence_and_nothing_else() -> None:
     outbox, running = outbox_of(wire)
     for _ in range(6):
         outbox.put(b"x")
-        outbox.heard()
+        outbox.note_activity()
         await asyncio.sleep(0.5)
     assert [frame for _, frame in wire.taken] == [b"x"] * 6
     await asyncio.sleep(2.1)
-    outbox.heard()
+    outbox.note_activity()
     assert [frame for _, frame in wire.taken[6:]] == [frame_codec.HEARTBEAT] * 2
     outbox.close(b"last")
     await running
@@ -123,7 +123,7 @@ async def test_a_worker_that_takes_nothing_for_a_ttl_is_cut_off() -> None:
         outbox.put(b"x")
     while not running.done():
         await asyncio.sleep(0.1)
-        outbox.heard()
+        outbox.note_activity()
     assert TTL_S < wire.aborted_s <= TTL_S * 5 / 3
     assert outbox.closing and wire.taken == []
 
@@ -139,7 +139,7 @@ async def test_many_that_are_silent_are_spoken_to_at_few_moments() -> None:
     await asyncio.sleep(TTL_S / 3)
     moments = {round(at, 6) for wire in wires for at, _ in wire.taken[:1]}
     assert all(wire.taken for wire in wires)
-    assert len(moments) <= PULSE_MOMENTS + 1
+    assert len(moments) <= PULSE_SLOTS + 1
     for outbox, running in outboxes:
         outbox.close(None)
         await running

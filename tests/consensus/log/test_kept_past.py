@@ -25,7 +25,7 @@ async def test_the_whole_log_can_be_read_though_the_node_has_dropped_most(tmp_pa
         data = cluster.nodes[0].config.data_dir
         assert len(list((data / "snapshots").glob("*.snap"))) == 2
         found = read_folder(data)
-        assert found.is_whole and found.past
+        assert found.is_complete and found.past
         assert [entry for _, entry in found.entries(0)] == entries(0, 240)
         all_indexes = [index for index, _ in found.entries(0)]
         assert len(found.snapshots) > 2

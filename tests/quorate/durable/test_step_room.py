@@ -182,7 +182,7 @@ async def test_functions_that_have_all_reached_the_limit_finish_in_turns(
 ) -> None:
     """The first steps alone fill the room, and no function ends without three more."""
     monkeypatch.setattr(step_room, "PAUSE_SECONDS_MIN", 0.1)
-    monkeypatch.setattr(step_room, "TURNS_MAX", 2)
+    monkeypatch.setattr(step_room, "PERMITS_MAX", 2)
     all_begun, paid = asyncio.Barrier(10), list[tuple[int, int]]()
 
     async def pay(number: int, turn: int) -> str:

@@ -229,7 +229,7 @@ async def test_a_long_transaction_holds_up_nothing_and_keeps_its_place(any_shop:
             table.record_outcome(Outcome(claim))
         slow.commit()
         shop.write(range(-1, 0), **IN_ORDER)
-        table._whole_at = float("inf")  # the relay looks only at recent ids
+        table._full_scan_at = float("inf")  # the relay looks only at recent ids
         assert numbers_of(table.turn(None, "a.3", 1_000)) == [-2, -1]
 
 

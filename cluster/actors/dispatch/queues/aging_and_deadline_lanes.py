@@ -149,7 +149,7 @@ class RankedLane(Lane):
         return priority, due_ms, job_id
 
     def _ranks(self) -> list[tuple[HeadKey, deque[Entry]]]:
-        """The key of the first job of each level, with the entries of the level."""
+        """Return the sort key of the first job of each level, with the entries of that level."""
         found = []
         for priority, entries in self.levels:
             while entries:

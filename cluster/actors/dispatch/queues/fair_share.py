@@ -69,8 +69,10 @@ class FairShare:
             tenant_weight, weight = room.tenant_weight(tenant), room.queue_weight(queue)
             if (other := _second(first.tenants)) is not None:
                 wanted = min(wanted, self._tenants.until(tenant, other[0], tenant_weight))
-            if (beside := _second(first.queues[tenant])) is not None and beside[0] == priority:
-                wanted = min(wanted, self._queues.until(queue, beside[1], weight))
+            if (next_queue := _second(first.queues[tenant])) is not None and next_queue[
+                0
+            ] == priority:
+                wanted = min(wanted, self._queues.until(queue, next_queue[1], weight))
             if some := served.take_first(group, wanted):
                 ids = ids_of(some)
                 self._tenants.charge(tenant, ids, tenant_weight)

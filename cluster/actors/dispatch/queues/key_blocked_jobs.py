@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 
 SCANNED_AT_ONCE = 10_000  # The most jobs that one round sorts into lines.
-turns = count(1)
+turn_numbers = count(1)
 
 
 class KeyQueue(Lane):
@@ -61,13 +61,13 @@ class BlockedLanes:
         self.shares: dict[str, Shares] = {}  # By queue, the fair-share accounts of its keys.
         self.keyed: Mapping[int, KeyRow] = {}  # The state's keys by job id.
         self.now_ms = 0  # when this round began
-        self.looks_left = SCANNED_AT_ONCE  # This round's remaining budget for sorting.
+        self.scan_budget = SCANNED_AT_ONCE  # This round's remaining budget for sorting.
         self.unsorted: dict[KeyedLane, None] = {}  # Lanes whose jobs must all be sorted into lines.
         # Lanes with requirements that have received a job. None disables tracking.
         self.placed_news: dict[KeyedLane, None] | None = None
 
     def park(self, subject: Subject, opens_ms: int, head: HeadKey, line: KeyQueue) -> None:
-        line.turn = next(turns)
+        line.turn = next(turn_numbers)
         heappush(self._waiting.setdefault(subject, []), (head, line.turn, line))
         for place in line.row.places if line.row is not None else ():
             place.is_awaited = True
@@ -113,8 +113,8 @@ class BlockedLanes:
         """Start a round: reset the budget, continue sorting, and unpark lines whose rate limit
         reopened."""
         self.now_ms = now_ms
-        self.looks_left = SCANNED_AT_ONCE
-        while self.unsorted and self.looks_left > 0:
+        self.scan_budget = SCANNED_AT_ONCE
+        while self.unsorted and self.scan_budget > 0:
             lane = next(iter(self.unsorted))
             if lane.sort():
                 del self.unsorted[lane]
@@ -129,7 +129,7 @@ class BlockedLanes:
     @property
     def opens_ms(self) -> int:
         """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
-        if self.unsorted or self.looks_left <= 0:
+        if self.unsorted or self.scan_budget <= 0:
             return 1
         while self._opening and self._opening[0][1] not in self._waiting:
             heappop(self._opening)

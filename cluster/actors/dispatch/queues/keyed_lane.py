@@ -12,7 +12,12 @@ from heapq import heappop, heappush, heapreplace
 from itertools import chain
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
-from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes, HeapEntry, KeyQueue, turns
+from cluster.actors.dispatch.queues.key_blocked_jobs import (
+    BlockedLanes,
+    HeapEntry,
+    KeyQueue,
+    turn_numbers,
+)
 from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, due_ms
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import jobs_before, stands_in
@@ -110,24 +115,24 @@ class KeyedLane:
     def sort(self) -> bool:
         """Sort the new jobs into lines. Return False if this round's budget ran out first."""
         while (head := self._new.head()) is not None:
-            if self._held.looks_left <= 0:
+            if self._held.scan_budget <= 0:
                 return False
-            self._line_up(self._new.move_first(head[0], head[2] + self._held.looks_left))
+            self._line_up(self._new.move_first(head[0], head[2] + self._held.scan_budget))
         return True
 
     def _line_up(self, entry: Job | Span) -> None:
         """Append each job of the entry to the line for its keys."""
         if isinstance(entry, Job):
-            self._held.looks_left -= 1
+            self._held.scan_budget -= 1
             self._join(self._held.keyed.get(entry.id), entry)
             return
         for row, span in entry.parts(self._held.keyed.get):
-            self._held.looks_left -= span.live
+            self._held.scan_budget -= span.live
             self._join(row, span)
 
     def insert(self, priority: int, returning: Sequence[Entry]) -> None:
-        """Like `Lane.insert`. A job goes into its line if that holds a later job. Otherwise it goes
-        into the FIFO, which preserves the order."""
+        """Insert a job, as `Lane.insert` does. A job goes into its line if that holds a later job.
+        Otherwise it goes into the FIFO, which preserves the order."""
         self._notify_placement()
         row_of, new, lined_up = self._held.keyed.get, list[Entry](), dict[KeyQueue, list[Entry]]()
         for entry in returning:
@@ -166,7 +171,7 @@ class KeyedLane:
             self._forget(line)
             return False
         self._notify_placement()
-        line.turn, line.urgency = next(turns), head[0]
+        line.turn, line.urgency = next(turn_numbers), head[0]
         room = self._held.limits
         jobs = len(line)
         if jobs > 1 and room is not None:
@@ -200,12 +205,12 @@ class KeyedLane:
             row = held.keyed.get(head[2])
             if row is None or (row not in self._lines and (room is None or room.may(row))):
                 return head
-            if held.looks_left <= 0:
+            if held.scan_budget <= 0:
                 return None
-            end, most = head[2] + 1, head[2] + held.looks_left
+            end, most = head[2] + 1, head[2] + held.scan_budget
             while end < most and held.keyed.get(end) is row:
                 end += 1  # The following jobs often have the same keys.
-            held.looks_left -= end - head[2]
+            held.scan_budget -= end - head[2]
             entry = self._new.move_first(head[0], end)
             if row in self._lines or room is None:
                 self._join(row, entry)
@@ -366,8 +371,8 @@ class KeyedLane:
 
     def oldest_ms(self) -> int | None:
         """Return the due time of the oldest job, or None if the lane is empty."""
-        moments = map(due_ms, list(self.lines()))
-        return min((moment for moment in moments if moment is not None), default=None)
+        due_times = map(due_ms, list(self.lines()))
+        return min((due for due in due_times if due is not None), default=None)
 
     def lines(self) -> Iterator[Lane]:
         """Yield the FIFO of unchecked jobs, and then all lines."""

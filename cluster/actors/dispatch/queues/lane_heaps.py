@@ -58,7 +58,8 @@ class LaneHeaps:
         offers: Callable[[AnyLane], bool] = lambda lane: True,
         overtake_window_ms: OvertakeWindow | None = None,
     ) -> None:
-        """`overtake_window_ms` ranks a lane as if its jobs were due that much later."""
+        """Set up the lane heaps. `overtake_window_ms` ranks a lane as if its jobs were due that
+        much later."""
         self._ready = ready
         self._offers = offers
         self._overtake_window_ms = overtake_window_ms
@@ -121,8 +122,8 @@ class LaneHeaps:
             heapify(heap)
 
     def _group_of(self, lane: AnyLane) -> Group:
-        turns = self._ready.turns
-        return turns.group_of(lane.queue) if turns is not None else ALL
+        fair_share = self._ready.fair_share
+        return fair_share.group_of(lane.queue) if fair_share is not None else ALL
 
     def _refresh(self, lane: AnyLane) -> None:
         head, known = self._head(lane), self._first.get(lane)
@@ -143,9 +144,9 @@ class LaneHeaps:
 
     def take(self, wanted: int) -> Sequence[Job]:
         """Remove up to `wanted` jobs, by priority and then by due time. Groups take turns."""
-        held_from, turns = self._ready.held_from or HELD_BY_NOBODY, self._ready.turns
-        if turns is not None and len(self._heaps) > 1:
-            return turns.take(self, wanted, held_from)
+        held_from, fair_share = self._ready.held_from or HELD_BY_NOBODY, self._ready.fair_share
+        if fair_share is not None and len(self._heaps) > 1:
+            return fair_share.take(self, wanted, held_from)
         if len(self._first) == 1 and self._ready.room is None and held_from == HELD_BY_NOBODY:
             (lane,) = self._first
             if type(lane) is Lane:  # The common case.

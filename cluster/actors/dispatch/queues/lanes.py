@@ -94,8 +94,8 @@ class Lane:
         once for all of them, because it may have a million entries."""
         entries, passed = self.level(priority), 0
         for entry in sorted(returning, key=due_key_of):
-            due_ms, job_id = moment = due_key_of(entry)
-            before = _count_before(entries, len(entries) - passed, moment)
+            due_ms, job_id = due_key = due_key_of(entry)
+            before = _count_before(entries, len(entries) - passed, due_key)
             entries.rotate(-before)
             last = entries[-1] if before else None
             if isinstance(last, Span) and last.run_at_ms == due_ms and job_id < last.end:
@@ -104,7 +104,7 @@ class Lane:
                     entries.appendleft(rest)
                 self._jobs += last.live + (rest.live if rest is not None else 0)
             passed += before
-            end = (due_ms, entry.end) if isinstance(entry, Span) else moment
+            end = (due_ms, entry.end) if isinstance(entry, Span) else due_key
             while (
                 passed < len(entries) and due_key_of(entries[0]) < end and not _is_ready(entries[0])
             ):
@@ -140,8 +140,8 @@ class Lane:
         self._jobs += len(jobs)
 
     def _is_back_before(self, entry: Entry, job: Job) -> bool:
-        """Whether the entry was put back earlier and starts before this job. Entries that were
-        never taken are not passed, as there may be a million."""
+        """Return whether the entry was put back earlier and starts before this job. Entries that
+        were never taken are not passed, as there may be a million."""
         return (
             isinstance(entry, Job)
             and entry.id in self._back
@@ -149,7 +149,7 @@ class Lane:
         )
 
     def head(self) -> HeadKey | None:
-        """The sort key of the next job. Drops stale entries before it."""
+        """Return the sort key of the next job. Drops stale entries before it."""
         for priority, entries in self.levels:
             while entries:
                 entry = entries[0]
@@ -255,7 +255,7 @@ class Lane:
             self._jobs += len(ready) if is_plain else sum(e.live for e in ready)
 
     def __len__(self) -> int:
-        """How many jobs wait, stale ones included."""
+        """Return how many jobs wait, stale ones included."""
         return self._jobs
 
 
@@ -270,13 +270,13 @@ def due_ms(lane: Lane) -> int | None:
     return found
 
 
-def _count_before(entries: deque[Entry], most: int, moment: tuple[int, int]) -> int:
-    """Count those of the first `most` entries that sort before `moment`. The search starts at the
+def _count_before(entries: deque[Entry], most: int, due_key: tuple[int, int]) -> int:
+    """Count those of the first `most` entries that sort before `due_key`. The search starts at the
     front, where indexing a deque is fast."""
     end = 1
-    while end < most and due_key_of(entries[end - 1]) < moment:
+    while end < most and due_key_of(entries[end - 1]) < due_key:
         end *= 2
-    return bisect_left(entries, moment, end // 2, min(end, most), key=due_key_of)
+    return bisect_left(entries, due_key, end // 2, min(end, most), key=due_key_of)
 
 
 def _is_ready(entry: Entry) -> bool:

@@ -166,7 +166,7 @@ class Headroom:
         return limit.fair_by if limit is not None else ""
 
     def order(self, queue: str) -> Order:
-        """The order in which the jobs of a queue start."""
+        """Return the order in which the jobs of a queue start."""
         limit = self._state().tables.limits.queues.get(queue)
         return Order(limit.aging_ms, limit.by_deadline) if limit is not None else Order()
 
@@ -197,7 +197,7 @@ class Headroom:
         return self.tenants != before
 
     def tenant_of(self, queue: str) -> str:
-        """The tenant that a queue belongs to; "" if none."""
+        """Return the tenant that a queue belongs to, or "" if none."""
         tenant, dot, _ = queue.partition(".") if self.tenants else ("", "", "")
         return tenant if dot and tenant in self.tenants else ""
 

@@ -91,8 +91,8 @@ def have_none(keyed: Mapping[int, KeyRow], entries: Sequence[Arrival]) -> bool:
 def _at_once(entries: Sequence[Arrival], keys: JobKeys) -> int:
     """Return how many of the entries fit into one batch."""
     if keys.jobs and not have_none(keys.jobs, entries):
-        looks = 1 if keys.placed else CHECKS
-        weights = accumulate(1 if isinstance(e, Job) else 1 + e.live // looks for e in entries)
+        checks = 1 if keys.placed else CHECKS
+        weights = accumulate(1 if isinstance(e, Job) else 1 + e.live // checks for e in entries)
         return max(sum(1 for _ in takewhile(KINDS_AT_ONCE.__ge__, weights)), 1)
     if len(entries) <= KINDS_AT_ONCE:
         return KINDS_AT_ONCE

@@ -15,7 +15,7 @@ from cluster.machine.tables import Job
 SCANNED_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
 SCANNED_TOTAL_MAX = 6_000  # Entries examined in all levels together.
 HALF_LIFE_MS = 60_000
-WHOLE_MS = HALF_LIFE_MS / 0.693  # The total weight of all past time under exponential decay.
+TOTAL_WEIGHT_MS = HALF_LIFE_MS / 0.693  # The total weight of all past time under exponential decay.
 PACES_MAX = 10_000  # Bounds the table, because users choose queue and task names.
 WAITS_MS = 100  # A job that starts sooner than this did not have to wait.
 KNOWN_MIN = 3  # The fewest starts that allow an estimate.
@@ -53,11 +53,11 @@ def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
 
 
 def _jobs(entries: deque[Entry], before: int, most: int) -> int:
-    looked_at = min(before, most)
+    scanned = min(before, most)
     seen = 0
-    for entry in islice(entries, looked_at):
+    for entry in islice(entries, scanned):
         seen += entry.state == READY if isinstance(entry, Job) else entry.count()
-    return seen * before // looked_at if looked_at else 0
+    return seen * before // scanned if scanned else 0
 
 
 class StartRate:
@@ -95,7 +95,7 @@ class StartRate:
         """Return the decayed waiting time, including that of a job that has been due since
         `due_ms`."""
         newest_ms = max(now_ms - max(self._at_ms, due_ms), 0)
-        newest = WHOLE_MS * (1 - 0.5 ** (newest_ms / HALF_LIFE_MS))
+        newest = TOTAL_WEIGHT_MS * (1 - 0.5 ** (newest_ms / HALF_LIFE_MS))
         return float(self._waited_ms * self._left(now_ms) + newest)
 
     def turn_ms(
@@ -106,14 +106,15 @@ class StartRate:
         left = self._left(now_ms)
         started, time_ms = self._waiting * left, self._waited(now_ms, due_ms)
         if started < KNOWN_MIN:
-            started, time_ms = self._started * left, WHOLE_MS
+            started, time_ms = self._started * left, TOTAL_WEIGHT_MS
         if started < KNOWN_MIN or not share:
             return None
         mean_ms = time_ms / started / share
-        turns = before + 1
+        starts_needed = before + 1
         # Quantiles of a sum of independent exponential intervals (Wilson-Hilferty approximation).
         times = [
-            turns * max(1 - 1 / (9 * turns) + z / (3 * sqrt(turns)), 0) ** 3 for z in (MEDIAN, LATE)
+            starts_needed * max(1 - 1 / (9 * starts_needed) + z / (3 * sqrt(starts_needed)), 0) ** 3
+            for z in (MEDIAN, LATE)
         ]
         return round(times[0] * mean_ms), round(times[1] * mean_ms)
 

@@ -93,12 +93,12 @@ def by_level(entries: Sequence[JobEntry], keyed: Mapping[int, KeyRow]) -> dict[L
 def all_by_due_time(state: State) -> Iterator[list[JobEntry]]:
     """Yield all ready entries by due time and id. Many small sorts replace one large sort, which
     would hold the GIL for too long."""
-    by_moment, jobs = defaultdict[int, list[JobEntry]](list), state.tables.jobs
+    by_due_time, jobs = defaultdict[int, list[JobEntry]](list), state.tables.jobs
     for entry in jobs.entries():
         if entry.state == lifecycle.READY:
-            by_moment[entry.run_at_ms].append(entry)
-    for moment in sorted(by_moment):
-        yield sorted(by_moment[moment], key=attrgetter("id"))
+            by_due_time[entry.run_at_ms].append(entry)
+    for due_time in sorted(by_due_time):
+        yield sorted(by_due_time[due_time], key=attrgetter("id"))
 
 
 class RequirementLanes(dict[Wants, KeyedLane]):
@@ -129,10 +129,10 @@ class RequirementLanes(dict[Wants, KeyedLane]):
         if self._gone > self._gone_max and not self._unseen:
             self._gone = self._left = 0
             self._unseen = [*self.values()]
-        looks = CHECKS_AT_ONCE
-        while self._unseen and looks > 0:
+        checks = CHECKS_AT_ONCE
+        while self._unseen and checks > 0:
             lane = self._unseen.pop()
-            looks -= 1 + sum(map(len, lane.lines()))
+            checks -= 1 + sum(map(len, lane.lines()))
             self._left += lane.compact()
             self._gone_max = max(self._left // 2, STALE_ROWS_MIN)
 
@@ -187,7 +187,7 @@ class LaneListeners:
         others = [other for other in self._listeners if other() not in (None, listener)]
         self._listeners = [*others, ref(listener)]
 
-    def tell(self, news: list[AnyLane]) -> None:
+    def notify(self, news: list[AnyLane]) -> None:
         for kept in self._listeners:
             if (listener := kept()) is not None:
                 listener.news.update(dict.fromkeys(news))
@@ -212,8 +212,8 @@ class ReadyQueues:
         self._held = BlockedLanes()
         self._paces = StartRates()
         self.room: Headroom | None = None  # The free capacity under limits, or None if none apply.
-        self._groups: tuple[bool, frozenset[str]] | None = None  # The inputs of `turns`.
-        self.turns: FairShare | None = None  # Set while there are tenants or queue weights.
+        self._groups: tuple[bool, frozenset[str]] | None = None  # The inputs of `fair_share`.
+        self.fair_share: FairShare | None = None  # Set while there are tenants or queue weights.
         self.sticky: dict[str, str] = {}  # See `Headroom.sticky`.
         # In an overload, jobs with this priority number or a higher one wait.
         self.held_from: int | None = None
@@ -237,9 +237,9 @@ class ReadyQueues:
             self._groups = groups
             self.version += 1
         if room is None or not (room.has_weights or room.tenants):
-            self.turns = None
-        elif self.turns is None:
-            self.turns = FairShare(room)
+            self.fair_share = None
+        elif self.fair_share is None:
+            self.fair_share = FairShare(room)
 
     def begin_round(self, now_ms: int) -> None:
         """Start a round: add the next batch of new jobs, and unpark jobs whose rate limit
@@ -310,7 +310,7 @@ class ReadyQueues:
             self._refresh_limits()
             self._apply_limits(effects.limits_changed)
         if effects.jobs_finished:
-            between = self.turns.shares() if self.turns is not None else ()
+            between = self.fair_share.shares() if self.fair_share is not None else ()
             correct((*self._held.shares.values(), *between), effects.jobs_finished)
         if len(self._news) > NEWS_MAX:
             self.publish_changes()  # On a follower, nothing else would empty this list.
@@ -428,7 +428,7 @@ class ReadyQueues:
     def is_behind(self) -> bool:
         """Whether this round's sorting budget is used up, so that lanes may be hiding startable
         jobs."""
-        return self._held.looks_left <= 0
+        return self._held.scan_budget <= 0
 
     def _keyed_lane(self, key: tuple[str, str], wanted: Wants | None) -> KeyedLane:
         if wanted is not None:
@@ -487,7 +487,7 @@ class ReadyQueues:
         return jobs_before(lane, job) if (lane := self._lanes.get(job.kind.lane)) is not None else 0
 
     def turn_ms(self, job: Job, before: int, now_ms: int) -> tuple[int, int] | None:
-        """Estimate the job's wait with `Pace.turn_ms`. A job in a line gets its keys' share of
+        """Estimate the job's wait with `StartRate.turn_ms`. A job in a line gets its keys' share of
         starts."""
         pace = self._paces.get(job.kind.lane)
         if pace is None:
@@ -507,15 +507,15 @@ class ReadyQueues:
         return partial(oldest_by_queue, [*self._lanes.values()], [*self._all_keyed()])
 
     def oldest_of(self, queues: Iterable[str]) -> tuple[int, Callable[[], dict[str, int]]]:
-        """Like `oldest`, for these queues only. Also return how many lanes and lines it will
-        examine."""
+        """Return the same as `oldest`, for these queues only. Also return how many lanes and lines
+        it will examine."""
         lanes = [lane for queue in queues for lane in self._lanes.of_queue(queue)]
         keyed = [lane for queue in queues for lane in self._all_keyed(queue)]
         lines = len(lanes) + sum(lane.line_count for lane in keyed)
         return lines, partial(oldest_by_queue, lanes, keyed)
 
     def lanes_of(self, queues: Names, tasks: Names) -> list[AnyLane]:
-        """The lanes that a worker with these offers can serve; `*` offers any queue."""
+        """Return the lanes that a worker with these offers can serve; `*` offers any queue."""
         every = chain[AnyLane](self._lanes.values(), self._keyed.values())
         return [*filter(self._offers(queues, tasks), every)]
 
@@ -555,11 +555,11 @@ class ReadyQueues:
     def publish_changes(self) -> None:
         """Pass the changed lanes to all listeners."""
         if self._news:
-            self._served.tell(self._news)
+            self._served.notify(self._news)
             self._news.clear()
 
     def may_start(self, queue: str, name: str) -> bool:
-        """Whether jobs of this lane may be given to workers that offer it."""
+        """Return whether jobs of this lane may be given to workers that offer it."""
         return may_start(Facts(*self._controls.pauses(queue, name)))
 
     def take(self, lanes: Iterable[AnyLane], count: int) -> Sequence[Job]:
@@ -572,7 +572,7 @@ class ReadyQueues:
         return self.take([lane], count) if (lane := self._keyed.get(key)) is not None else ()
 
     def waits(self, lane: AnyLane) -> int:
-        """How many jobs of the lane could be taken now, stale ones included."""
+        """Return how many jobs of the lane could be taken now, stale ones included."""
         if self.room is None or not lane:
             return len(lane)
         return min(len(lane), room_of(self.room, lane))
@@ -594,7 +594,7 @@ class ReadyQueues:
     def give_back(self, jobs: Sequence[Job]) -> None:
         """Return taken but unassigned jobs to their old positions. The order of calls does not
         matter."""
-        for shares in self.turns.shares() if self.turns is not None else ():
+        for shares in self.fair_share.shares() if self.fair_share is not None else ():
             shares.ended([job.id for job in jobs], 0)
         levels: dict[tuple[tuple[str, str], int], list[Job]] = {}
         for job in jobs:

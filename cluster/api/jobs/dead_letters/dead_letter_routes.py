@@ -140,7 +140,7 @@ async def _bulk_answer(
     "Run dead letters again, optionally changed",
     need=OPERATE_QUEUE,
     once=True,
-    patience_s=BULK_TIMEOUT_S,
+    forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     services, request = call.services, call.body
@@ -166,7 +166,7 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     "Purge dead letters; they stay in the job history",
     need=OPERATE_QUEUE,
     once=True,
-    patience_s=BULK_TIMEOUT_S,
+    forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:
     services = call.services

@@ -78,7 +78,7 @@ class _PackedBatch(Struct):
     jobs: Annotated[list[Raw], Meta(max_length=BATCH_JOBS_MAX)] = []
 
 
-def _with_few_fields(kind: type[JobRequest], names: frozenset[str]) -> type[Struct]:
+def _with_only_fields(kind: type[JobRequest], names: frozenset[str]) -> type[Struct]:
     """Creates a variant of `kind` that accepts only the fields in `names`. It is faster, because
     every field costs time to initialise, compare and free, even if it is unused."""
     fields = msgspec.structs.fields(kind)
@@ -91,15 +91,15 @@ def _with_few_fields(kind: type[JobRequest], names: frozenset[str]) -> type[Stru
 
 
 def _plain_first(
-    plain: Callable[[bytes], Any], whole: Callable[[bytes], T]
+    plain: Callable[[bytes], Any], general: Callable[[bytes], T]
 ) -> Callable[[bytes], T]:
-    """Returns a decoder that tries the fast `plain` decoder first and falls back to `whole`."""
+    """Returns a decoder that tries the fast `plain` decoder first and falls back to `general`."""
 
     def decode(raw: bytes) -> T:
         try:
             return cast(T, plain(raw))
         except msgspec.ValidationError:
-            return whole(raw)
+            return general(raw)
 
     return decode
 
@@ -112,7 +112,7 @@ _decode_list: Callable[[bytes], list[JobRequest]] = msgspec.json.Decoder(list[Jo
 _decode_object: Callable[[bytes], BatchRequest] = msgspec.json.Decoder(BatchRequest).decode
 _decode_lines: Callable[[bytes], list[JobRequest]] = msgspec.json.Decoder(JobRequest).decode_lines
 for _fields in (NOTED_FIELDS, KEYED_FIELDS, PLAIN_FIELDS):  # the plainest is tried first
-    _Job: Any = _with_few_fields(JobRequest, _fields)
+    _Job: Any = _with_only_fields(JobRequest, _fields)
     _Batch = msgspec.defstruct("_Batch", [("jobs", list[_Job])], forbid_unknown_fields=True)
     _decode_list = _plain_first(msgspec.json.Decoder(list[_Job]).decode, _decode_list)
     _decode_object = _plain_first(msgspec.json.Decoder(_Batch).decode, _decode_object)
@@ -257,7 +257,7 @@ def _lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
         raise _too_many("")
     items: Items = []
     with suppress(msgspec.DecodeError, RecursionError):
-        for chunk in _whole_lines(raw):
+        for chunk in _line_aligned_chunks(raw):
             if len(chunk) > job_bytes_max:
                 break
             items += _decode_lines(chunk)
@@ -280,7 +280,7 @@ def _lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
     return jobs.items
 
 
-def _whole_lines(raw: bytes) -> Iterator[bytes]:
+def _line_aligned_chunks(raw: bytes) -> Iterator[bytes]:
     """Splits the body into chunks at line ends."""
     at = 0
     while at < len(raw):

@@ -109,7 +109,7 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
     warnings: list[str] = []
     if isinstance(key, AtomicBatchKey):
         with _by_place(grouped, pointer):
-            result = await submit_whole(services, key, grouped, full)
+            result = await submit_atomic(services, key, grouped, full)
         count = max(len(items), len(grouped.accepted))
         answer = await slices.run(_answer(grouped, result, count, pointer, False, warnings))
         if key.is_counted:
@@ -309,7 +309,7 @@ def _texts_of(first: int, end: int) -> Iterator[str]:
         first = until
 
 
-async def submit_whole(
+async def submit_atomic(
     services: Services, key: AtomicBatchKey, grouped: Grouped, full: Sequence[ProblemError]
 ) -> Submitted:
     """Submits an atomic batch, as outbox relays send it: either all jobs are accepted or none.

@@ -51,7 +51,7 @@ from quorate.wire.bulk_operations import (
 )
 from quorate.wire.jobs import JobChangesRequest
 
-LOOKED_UP = 250  # jobs per lookup for a filter; each lookup reads three sources
+JOBS_PER_LOOKUP = 250  # jobs per lookup for a filter; each lookup reads three sources
 
 routes = Routes("jobs")
 
@@ -122,7 +122,7 @@ async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list
     "Cancel many jobs",
     need=SUBMIT_QUEUE,
     once=lambda body: body.filter is not None,
-    patience_s=BULK_TIMEOUT_S,
+    forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     services = call.services
@@ -144,7 +144,7 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     "Run many failed jobs again",
     need=SUBMIT_QUEUE,
     once=True,
-    patience_s=BULK_TIMEOUT_S,
+    forward_timeout_s=BULK_TIMEOUT_S,
 )
 async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
     services = call.services
@@ -169,7 +169,7 @@ async def status_jobs(call: Call[StatusRequest, ReadQuery]) -> BulkAnswer:
         wanted = filter_of(request.filter, services.clock.now_ms())
         items, before_id = list[ItemResult](), 0
         while len(items) < IDS_MAX:
-            limit = min(LOOKED_UP, IDS_MAX - len(items))
+            limit = min(JOBS_PER_LOOKUP, IDS_MAX - len(items))
             found, before_id = await page(services, wanted, before_id, limit)
             items += [ItemResult(str(v.id), True, lifecycle.STATUS[v.state]) for v in found]
             if not before_id:
@@ -198,8 +198,10 @@ async def _statuses(call: Call[StatusRequest, ReadQuery], chosen: Selection) -> 
         else:
             items.append(ItemResult(text, True, lifecycle.STATUS[view.state]))
     if missing and call.query.consistency != "stale":
-        told = await statuses(call.request, services, call.request.app[SESSION], list(missing))
-        for known, item in told.items():
+        from_peers = await statuses(
+            call.request, services, call.request.app[SESSION], list(missing)
+        )
+        for known, item in from_peers.items():
             for place in missing[known]:
                 items[place] = msgspec.structs.replace(item, id=items[place].id)
     return items

@@ -126,10 +126,10 @@ def _parts(by_payload: dict[bytes, list[int]]) -> list[list[tuple[bytes, list[in
     size = 0
     for text, ids in by_payload.items():
         for start in range(0, len(ids), PART_JOBS):
-            few = ids[start : start + PART_JOBS]
-            if size + len(few) > PART_JOBS and parts[-1]:
+            part_ids = ids[start : start + PART_JOBS]
+            if size + len(part_ids) > PART_JOBS and parts[-1]:
                 parts.append([])
                 size = 0
-            parts[-1].append((text, few))
-            size += len(few)
+            parts[-1].append((text, part_ids))
+            size += len(part_ids)
     return [part for part in parts if part]

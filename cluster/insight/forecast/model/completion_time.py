@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-TURNS = 24  # iterations of the binary search
+SEARCH_ITERATIONS = 24  # iterations of the binary search
 TAIL = 4  # The tail is extrapolated from this many of the longest run times, and those before them.
 GROWTH_MAX = 4.0
 MIDDLE = 0.57  # the quantile near the mean; means of consecutive steps add up
@@ -36,7 +36,7 @@ def last_end(begun: Sequence[Begun], part: float = MIDDLE) -> float:
     """Return the time by which all jobs have ended with probability `part`."""
     low = min(each.at + each.runs[0] for each in begun)
     high = max(each.at + 2 * each.runs[-1] + _Tail(each.runs).longest(each.jobs) for each in begun)
-    for _ in range(TURNS):
+    for _ in range(SEARCH_ITERATIONS):
         middle = (low + high) / 2
         logarithm = sum(each.jobs * _log_ended(each.runs, middle - each.at) for each in begun)
         if logarithm < math.log(part):

@@ -185,11 +185,13 @@ class _Simulation:
                 self._begin(number, part, 0)
         for each in outlook.running:
             self._go_on(each)
-        for lot in outlook.lots:
-            due = lot.due_ms / step_ms
-            self._need(lot.part, lot.kind, lot.jobs, max(due, 0.0))
-            if lot.jobs and due < steps:
-                self._coming[max(int(due), 0)].append((due, lot.kind, lot.jobs, lot.part, 0.0))
+        for cohort in outlook.lots:
+            due = cohort.due_ms / step_ms
+            self._need(cohort.part, cohort.kind, cohort.jobs, max(due, 0.0))
+            if cohort.jobs and due < steps:
+                self._coming[max(int(due), 0)].append(
+                    (due, cohort.kind, cohort.jobs, cohort.part, 0.0)
+                )
         every = steps / SAMPLES
         sampled = 0
         for step in range(steps):
@@ -284,8 +286,8 @@ class _Simulation:
 
     def _start_first(self, line: _Line, step: int) -> bool:
         """Start jobs from a kind's first lot. Return False if no more can start in this step."""
-        lot = line.lots[0]
-        jobs, room, gate = int(lot[1]), ENDLESS, ""
+        cohort = line.lots[0]
+        jobs, room, gate = int(cohort[1]), ENDLESS, ""
         late = self._late(line) if self._is_rated else 0.0
         for limit, cost in line.limits:
             if limit.free < room:
@@ -327,17 +329,17 @@ class _Simulation:
         return min((each.wait(own) for each in line.pools), default=0.0)
 
     def _record_starts(self, line: _Line, places: list[Places], jobs: int, step: int) -> None:
-        lot = line.lots[0]
-        part, worked = int(lot[2]), 0.0
+        cohort = line.lots[0]
+        part, worked = int(cohort[2]), 0.0
         for lasts, count in line.draw(jobs):
             worked += lasts * count
             if lasts > 1:
                 self._occupy(places, step + 1, lasts - 1, count, count)
             # A job that has just become due starts at its due time.
-            begun = lot[0] if lot[0] > step - 1 else step
+            begun = cohort[0] if cohort[0] > step - 1 else step
             ended = self._end_attempts(line, part, count, begun, lasts, step)
             if part >= 0 and ended:
-                ends, others = line.begun(begun, ended, lot[3]), self._begun.setdefault(part, [])
+                ends, others = line.begun(begun, ended, cohort[3]), self._begun.setdefault(part, [])
                 if others and others[-1].at == ends.at and others[-1].runs is ends.runs:
                     others[-1].jobs += ended  # Merging speeds up `last_end`.
                 else:
@@ -346,8 +348,8 @@ class _Simulation:
         for turn in (line.tenant, line.share):
             turn.had += worked * turn.part
         line.queue.waiting -= jobs
-        lot[1] -= jobs
-        if not lot[1]:
+        cohort[1] -= jobs
+        if not cohort[1]:
             line.lots.popleft()
 
     def _occupy(self, places: list[Places], step: int, lasts: float, jobs: int, taken: int) -> None:

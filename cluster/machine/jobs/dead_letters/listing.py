@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cluster.machine.views import JobFilter
 
 PORTION = 500
-FEW = 8  # use the queue index if it selects at most one in 8 dead letters
+INDEX_SELECTIVITY_MIN = 8  # use the queue index if it selects at most one in 8 dead letters
 KINDS_KEPT = 1_000
 
 
@@ -66,7 +66,7 @@ def _portions(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[
         return
     if wanted.queue or wanted.queues is not None:
         queues = [ids for name, ids in dead.by_queue.items() if wanted.is_of(name)]
-        if sum(map(len, queues)) * FEW <= len(dead):
+        if sum(map(len, queues)) * INDEX_SELECTIVITY_MIN <= len(dead):
             ids = sorted([i for each in queues for i in each if i < before_id or not before_id])
             for end in range(len(ids), 0, -PORTION):
                 yield ids[max(end - PORTION, 0) : end][::-1]

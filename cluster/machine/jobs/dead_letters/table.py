@@ -253,10 +253,10 @@ def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Steps[Resu
         if start:
             yield
         some = command.job_ids[start : start + LETTERS_AT_ONCE]
-        former = undo_log.before_replay(state, some) if command.undo_id else None
+        before_image = undo_log.before_replay(state, some) if command.undo_id else None
         codes += [_retry_one(state, job_id, command, effects) for job_id in some]
-        if former is not None:
-            undo_log.keep_replayed(state, former)
+        if before_image is not None:
+            undo_log.keep_replayed(state, before_image)
     return PerJob(codes)
 
 

@@ -26,7 +26,7 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
     tables = state.tables
     finished = with_needs(tables, Finished(job, state.now_ms, None, "cancelled", reason))
     if tables.workers.rates or tables.spending:
-        pay(state, job, is_told=False)
+        pay(state, job, is_reported=False)
         finished = with_spent(tables, finished)
     effects.jobs_stopping.append((job.worker_id, job.id, job.attempt))
     effects.jobs_finished.append(finished)

@@ -125,7 +125,7 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
         finished = Finished(
             job, state.now_ms, None, failure.error_type, failure.error_message, failure.log
         )
-        state.bury(job, finished, effects)
+        state.dead_letter(job, finished, effects)
         return
     state.totals.retries += 1
     effects.jobs_retrying += 1
@@ -164,7 +164,9 @@ def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effe
         _end_as_asked(state, job, reason or "cancelled", log, effects)
         return
     extra_of(job).deadline_ms = job.created_ms + record.heard
-    state.bury(job, Finished(job, state.now_ms, None, "deadline", CLEANED_UP_TEXT, log), effects)
+    state.dead_letter(
+        job, Finished(job, state.now_ms, None, "deadline", CLEANED_UP_TEXT, log), effects
+    )
 
 
 def made_progress(state: State, job: Job) -> bool:
@@ -264,7 +266,7 @@ def record_attempt(
     """Add an ended attempt to the job's history and charge its cost. Old attempts are dropped."""
     if state.tables.workers.rates:
         is_wasted = outcome in WASTED or bool(error_type)
-        pay(state, job, is_wasted=is_wasted, is_told=outcome != "lost")
+        pay(state, job, is_wasted=is_wasted, is_reported=outcome != "lost")
     extra = extra_of(job)
     if extra.attempts is None:
         extra.attempts = []
@@ -323,7 +325,9 @@ def _end_without_failure(
         return
     if _is_past_deadline(job, latest_ms or run_at_ms):
         if not clean_up_after_deadline(state, job):
-            state.bury(job, Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT), effects)
+            state.dead_letter(
+                job, Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT), effects
+            )
             return
         run_at_ms = state.now_ms
     _requeue(state, job, run_at_ms, effects)

@@ -91,7 +91,7 @@ class StoppingJobs:
         return max((i for i in self._by_key.get(key, ()) if i < before), default=0)
 
     def at_worker(self, worker_id: int) -> dict[int, int]:
-        """The attempts that this worker is stopping: `{job id: attempt}`."""
+        """Return the attempts that this worker is stopping: `{job id: attempt}`."""
         ids = self._by_worker.get(worker_id, ())
         return {job_id: self.by_job[job_id].letter.job.attempt for job_id in ids}
 

@@ -38,7 +38,12 @@ from cluster.machine.jobs.links.commands import (
     SubmitDated,
     SubmitLinked,
 )
-from cluster.machine.jobs.links.job_end_watchers import HEAR_AT_ONCE, Watcher, on_end, on_purge
+from cluster.machine.jobs.links.job_end_watchers import (
+    IMMEDIATE_WATCHER_KINDS,
+    Watcher,
+    on_end,
+    on_purge,
+)
 from cluster.machine.jobs.links.priority_inheritance import PRIORITY_RAISES_MAX, raise_priority
 from cluster.machine.jobs.links.tables import (
     CALLBACKS,
@@ -67,7 +72,7 @@ class Followed(Protocol):
 LINKED_AT_ONCE = 200  # groups between yields
 WAKE = lifecycle.transitions("due")
 SKIP = lifecycle.transitions("skip")
-HEAR_AT_ONCE.add(DEPENDENTS)  # dependents of a cancelled job are skipped at once
+IMMEDIATE_WATCHER_KINDS.add(DEPENDENTS)  # dependents of a cancelled job are skipped at once
 
 
 def submit_linked(
@@ -282,10 +287,10 @@ def call_back(state: State, watcher: Watcher, finished: Finished, effects: Effec
         table.put(replace(row, left=row.left - 1))
 
 
-def follow(state: State, told: Followed, finished: Finished, effects: Effects) -> None:
+def follow(state: State, callbacks: Followed, finished: Finished, effects: Effects) -> None:
     """Create the success or failure callback for a finished job, if it has one."""
     has_completed = finished.job.state == lifecycle.COMPLETED
-    callback = told.on_success if has_completed else told.on_failure
+    callback = callbacks.on_success if has_completed else callbacks.on_failure
     if callback is None:
         return
     start_callback(state, callback, outcome_json(finished), effects, logical_time_of(finished.job))

@@ -92,7 +92,7 @@ RevivalHandler = Callable[["State", Watcher, int], None]
 END_HANDLERS: dict[str, EndHandler] = {}
 PURGE_HANDLERS: dict[str, PurgeHandler] = {}
 REVIVAL_HANDLERS: dict[str, RevivalHandler] = {}
-HEAR_AT_ONCE: set[str] = set()  # kinds that start no work when a job is cancelled
+IMMEDIATE_WATCHER_KINDS: set[str] = set()  # kinds that start no work when a job is cancelled
 RETRY_VETOES: dict[str, Callable[[State, Watcher], bool]] = {}
 
 
@@ -152,7 +152,7 @@ def notify_stopped(
 
 
 def _is_notified_at_once(watcher: Watcher, stopping: Stopping) -> bool:
-    return watcher.kind in HEAR_AT_ONCE or watcher.id == stopping.workflow_id
+    return watcher.kind in IMMEDIATE_WATCHER_KINDS or watcher.id == stopping.workflow_id
 
 
 def purged(state: State, job_id: int, payload: bytes) -> None:

@@ -21,7 +21,7 @@ from cluster.machine.time.replicated_timers import DUE
 POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")
 PENDING = frozenset((lifecycle.SCHEDULED, lifecycle.READY, lifecycle.RETRYING))
-MOMENT_MS = 200
+SHORT_DELAY_MS = 200
 PRIORITY_RAISES_MAX = 1_000  # jobs per command; each costs as much as a `ChangeJob`
 
 
@@ -78,14 +78,14 @@ def respec(state: State, job: Job, spec: JobSpec) -> None:
 
 
 def withdraw_ready_job(state: State, job: Job, effects: Effects) -> Job:
-    """Withdraw a ready job for `MOMENT_MS` and return its new row. The old row is invalidated, so
-    ready queues and assignments in flight ignore it."""
+    """Withdraw a ready job for `SHORT_DELAY_MS` and return its new row. The old row is invalidated,
+    so ready queues and assignments in flight ignore it."""
     row = state.take_back(job)
     state.tables.count(job, job.state, -1)
     row.state = (POSTPONE_RETRY if job.failures else POSTPONE)[job.state]
     state.tables.count(row, row.state, +1)
     job.state = lifecycle.SKIPPED
     effects.jobs_withdrawn.append(job)
-    row.run_at_ms = state.now_ms + MOMENT_MS
+    row.run_at_ms = state.now_ms + SHORT_DELAY_MS
     row.timer = state.timers.add(row.run_at_ms, DUE, [row.id])
     return row

@@ -47,7 +47,7 @@ class DependentTable(Rows[int, Dependents]):
         return row if row is not None and job_id < row.first + row.count else None
 
     def has_any(self, job_ids: range) -> bool:
-        """Whether any of these jobs has a row."""
+        """Return whether any of these jobs has a row."""
         at = self._sorted.bisect_left(job_ids.stop)
         row: Dependents | None = self._sorted.peekitem(at - 1)[1] if at else None
         return row is not None and row.first + row.count > job_ids.start

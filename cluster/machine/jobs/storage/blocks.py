@@ -95,7 +95,7 @@ class Block(Struct, gc=False):
         return end - start if gone is None else gone.count(0, start - self.id, end - self.id)
 
     def ids(self) -> Iterator[int]:
-        """The ids of the jobs in the block, in order."""
+        """Return the ids of the jobs in the block, in order."""
         ids = range(self.id, self.end)
         return iter(ids) if self.gone is None else compress(ids, map((0).__eq__, self.gone))
 

@@ -486,25 +486,25 @@ def discard(state: State, block: Block) -> list[int]:
 # -- undoing a cancellation ------------------------------------------------------------------------
 
 
-def can_restore(state: State, former: BeforeImage) -> bool:
+def can_restore(state: State, before_image: BeforeImage) -> bool:
     """Return whether `restore` would accept this page of the undo log."""
-    return bool(_cancelled_runs(state, former))
+    return bool(_cancelled_runs(state, before_image))
 
 
-def restore(state: State, former: BeforeImage, effects: Effects) -> list[int]:
+def restore(state: State, before_image: BeforeImage, effects: Effects) -> list[int]:
     """Restore all jobs of a page as blocks and return their ids."""
-    runs = _cancelled_runs(state, former)
+    runs = _cancelled_runs(state, before_image)
     for run in runs:
         lengths = [*map(len, run.payloads)]
         for start, end in pairwise(blocks.cuts(lengths)):
             part = run._replace(ids=run.ids[start:end], payloads=run.payloads[start:end])
             block = _restore_block(state, part, lengths[start:end], effects)
-            _report_undone(block, part, former.letters.finished_ms[0], effects)
-    ids = sorted(former.letters.jobs.ids) if runs else []
+            _report_undone(block, part, before_image.letters.finished_ms[0], effects)
+    ids = sorted(before_image.letters.jobs.ids) if runs else []
     # Many jobs share keys.
     table, row_of = state.tables.job_keys, cache(state.tables.job_keys.row_of)
-    for job_id in filter(former.needs.__contains__, ids):
-        if (keys := former.needs[job_id].keys) is not None:
+    for job_id in filter(before_image.needs.__contains__, ids):
+        if (keys := before_image.needs[job_id].keys) is not None:
             table.give(job_id, row_of(keys))
     state.totals.submitted += len(ids)
     state.totals.uncancelled += len(ids)
@@ -521,12 +521,14 @@ class _Cancelled(NamedTuple):
     run_at_ms: int
 
 
-def _cancelled_runs(state: State, former: BeforeImage) -> list[_Cancelled]:
+def _cancelled_runs(state: State, before_image: BeforeImage) -> list[_Cancelled]:
     """Group a page's jobs into runs, by id. Return [] if any needs the plain path."""
-    tables, jobs = state.tables, former.letters.jobs
+    tables, jobs = state.tables, before_image.letters.jobs
     count = len(jobs.ids)
     has_run = jobs.attempts or jobs.failures or jobs.workers or jobs.started_ms
-    is_plain = not (former.has_more or has_run or jobs.extras or any(former.letters.error_types))
+    is_plain = not (
+        before_image.has_more or has_run or jobs.extras or any(before_image.letters.error_types)
+    )
     if not is_plain or not state.uses_fast_paths:
         return []
     order = slice(None, None, -1 if jobs.ids[0] > jobs.ids[-1] else 1)
@@ -548,7 +550,7 @@ def _cancelled_runs(state: State, former: BeforeImage) -> list[_Cancelled]:
         ):
             return []
         some = payloads[at : at + len(run)]
-        found.append(_Cancelled(run, some, former.letters.specs[spec], created_ms, run_at_ms))
+        found.append(_Cancelled(run, some, before_image.letters.specs[spec], created_ms, run_at_ms))
         at += len(run)
     return [] if has_any(tables.dead, ids) or has_any(tables.stopping.by_job, ids) else found
 
@@ -583,7 +585,7 @@ def _report_undone(block: Block, run: _Cancelled, finished_ms: int, effects: Eff
 
 
 def restore_rows(
-    state: State, former: BeforeImage, letters: Sequence[DeadJob], effects: Effects
+    state: State, before_image: BeforeImage, letters: Sequence[DeadJob], effects: Effects
 ) -> bool:
     """Restore cancelled jobs without side-table data as rows. They must be sorted by id."""
     tables, jobs = state.tables, [letter.job for letter in letters]
@@ -591,8 +593,8 @@ def restore_rows(
     own = {*ids}
     if (
         not state.uses_fast_paths
-        or former.has_more
-        or former.needs
+        or before_image.has_more
+        or before_image.needs
         or any(
             job.extra is not None
             or job.state not in lifecycle.REASON

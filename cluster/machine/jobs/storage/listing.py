@@ -30,7 +30,7 @@ SCANNED_MAX = 10_000  # rows that may be scanned without yielding
 
 
 class Kinds:
-    """The specs of live jobs that match a filter. Every job may have its own spec, so `look` scans
+    """The specs of live jobs that match a filter. Every job may have its own spec, so `scan` scans
     them in chunks, and `latest` adds those that were created since."""
 
     def __init__(self, state: State, wanted: JobFilter) -> None:
@@ -43,7 +43,7 @@ class Kinds:
         # The newest scanned specs by id(). Keeping them alive prevents the reuse of those ids.
         self._newest: dict[int, SpecRow] = {}
 
-    def look(self) -> Generator[None, None, None]:
+    def scan(self) -> Generator[None, None, None]:
         rows = [] if self._is_any else list(self._tables.specs.values())
         for start in range(0, len(rows), PORTION):
             self._add(rows[start : start + PORTION])
@@ -101,27 +101,30 @@ def job_ids(
     before_id: int,
     limit: int,
     kinds: Kinds | None = None,
-    looks: int | None = SCANNED_MAX,
+    scan_limit: int | None = SCANNED_MAX,
 ) -> list[int] | None:
     """Return matching live job ids below `before_id` (0: no bound), newest first. Returns None if
-    more than `looks` rows would have to be scanned; use `job_ids_in_steps` then."""
+    more than `scan_limit` rows would have to be scanned; use `job_ids_in_steps` then."""
     tables, states = state.tables, wanted.live_states()
     if not states:
         return []
     if wanted.notes is not None:
-        if looks is not None and len(tables.job_notes) > looks:
+        if scan_limit is not None and len(tables.job_notes) > scan_limit:
             return None
         return at_once(job_ids_in_steps(state, wanted, before_id, limit, kinds))
-    if looks is not None and len(tables.jobs.apart) > looks:
+    if scan_limit is not None and len(tables.jobs.apart) > scan_limit:
         return None
     fitting = (kinds or Kinds(state, wanted)).latest(state)
     top = min(before_id or state.next_job_id, state.next_job_id)
     if states == {lifecycle.RUNNING}:
-        if looks is not None and sum(len(row.running) for row in tables.workers.values()) > looks:
+        if (
+            scan_limit is not None
+            and sum(len(row.running) for row in tables.workers.values()) > scan_limit
+        ):
             return None
         ids = (i for i in sorted(running(tables, fitting), reverse=True) if i < top)
         return list(islice(ids, limit))
-    listing = Listing(tables.jobs, fitting, states, looks)
+    listing = Listing(tables.jobs, fitting, states, scan_limit)
     found = list(islice(listing.below(top, state.next_job_id), limit))
     return None if listing.is_cut else found
 
@@ -149,12 +152,12 @@ class Listing:
         jobs: JobTable,
         kinds: list[SpecRow] | None,
         states: Collection[int],
-        looks: int | None = None,
+        scan_limit: int | None = None,
     ) -> None:
-        """`looks` limits how many of the ordered rows are scanned. `is_cut` is set if there are
-        more."""
+        """Set up the search. `scan_limit` limits how many of the ordered rows are scanned. `is_cut`
+        is set if there are more."""
         self.is_cut = False
-        self._looks = looks
+        self._scan_limit = scan_limit
         self._jobs = jobs
         self._kinds = None if kinds is None else {id(row) for row in kinds}
         self._states = states
@@ -197,8 +200,8 @@ class Listing:
             bottom = max(top - PROBES_MAX, 0)
             yield from (job_id for job_id in range(top - 1, bottom, -1) if job_id in rows)
             top = bottom + 1
-        yield from (job_id for job_id in islice(reversed(rows), self._looks) if job_id < top)
-        self.is_cut = self._looks is not None and len(rows) > self._looks
+        yield from (job_id for job_id in islice(reversed(rows), self._scan_limit) if job_id < top)
+        self.is_cut = self._scan_limit is not None and len(rows) > self._scan_limit
 
     def _in_blocks(self, top: int) -> Iterator[int]:
         blocks = self._jobs.blocks

@@ -56,7 +56,7 @@ class Pages(Mapping[int, Job]):
         return not all(self.pages.get(number, NO_PAGE).keys().isdisjoint(ids) for number in numbers)
 
     def is_disjoint(self, other: Pages) -> bool:
-        """Whether no job is in both."""
+        """Return whether the two collections have no job in common."""
         return all(
             page.keys().isdisjoint(other.by_number.get(number, ()))
             for number, page in self.by_number.items()

@@ -61,8 +61,8 @@ class StartedJobs(Struct, gc=False):
         for some in self.slices:
             kinds.setdefault(id(some.like.kind), []).append(some)
         many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= jobs_min}
-        few = [some for some in self.slices if id(some.like.kind) not in many]
-        return [*map(_columns, many.values())], StartedJobs(few).rows() if few else []
+        ungrouped = [some for some in self.slices if id(some.like.kind) not in many]
+        return [*map(_columns, many.values())], StartedJobs(ungrouped).rows() if ungrouped else []
 
 
 def _columns(same_spec: Sequence[Slice]) -> Columns:

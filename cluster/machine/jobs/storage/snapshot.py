@@ -199,13 +199,13 @@ class JobLoader:
     def _count(self, columns: JobColumns) -> None:
         """Add the rows to the counts of their specs and queues."""
         count, specs, states = len(columns.ids), columns.specs, columns.states
-        moments: Iterable[tuple[tuple[int, int], int]]
+        due_times: Iterable[tuple[tuple[int, int], int]]
         if isinstance(specs, int) and isinstance(states, int):
-            moments = [((specs, states), count)]
+            due_times = [((specs, states), count)]
         else:
             pairs = zip(spread(specs, count), spread(states, count), strict=False)
-            moments = Counter(pairs).items()
-        for (spec, state), jobs in moments:
+            due_times = Counter(pairs).items()
+        for (spec, state), jobs in due_times:
             if state not in LIVE_STATES:
                 raise ValueError(
                     f"the snapshot is inconsistent: it has unfinished jobs in state {state}, "
@@ -227,10 +227,10 @@ class JobLoader:
             ids, spread(timers, count), spread(states, count), strict=False
         ):
             if due_ms:
-                moments = overdue if state == lifecycle.RUNNING else due
-                members = moments.get(due_ms)
+                due_times = overdue if state == lifecycle.RUNNING else due
+                members = due_times.get(due_ms)
                 if members is None:
-                    moments[due_ms] = [job_id]
+                    due_times[due_ms] = [job_id]
                 else:
                     members.append(job_id)
 

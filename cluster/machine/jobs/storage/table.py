@@ -94,7 +94,7 @@ class JobTable(Mapping[int, Job]):
         return [job or apart.get(i) for i, job in zip(job_ids, found, strict=True)]
 
     def rows_of(self, job_ids: Iterable[int]) -> list[Job]:
-        """The rows of these jobs, except those that have none."""
+        """Return the rows of these jobs, skipping jobs that have no row."""
         return [job for job in self.row_of_each([*job_ids]) if job is not None]
 
     def home_of(self, job_id: int) -> Pages:
@@ -128,7 +128,7 @@ class JobTable(Mapping[int, Job]):
         return None if slices is None else StartedJobs(slices)
 
     def oldest_id(self) -> int | None:
-        """The lowest id of a live job."""
+        """Return the lowest id of a live job."""
         homes = (self.rows.by_number, self.apart.by_number)
         lowest = [min(pages[min(pages)]) for pages in homes if pages]
         if self.blocks:
@@ -136,7 +136,7 @@ class JobTable(Mapping[int, Job]):
         return min(lowest, default=None)
 
     def block_of(self, job_id: int) -> Block | None:
-        """The block that the job is in."""
+        """Return the block that the job is in."""
         at = self.blocks.bisect_right(job_id)
         if not at:
             return None

@@ -65,8 +65,8 @@ class Span:
     def count(self, end: int = 0) -> int:
         """Return exactly how many of the jobs are still there, or how many of those below `end`."""
         block, end = self.block, end or self.end
-        is_whole = self.at == block.id and end == block.end
-        return block.live if is_whole else block.count(self.at, end)
+        covers_block = self.at == block.id and end == block.end
+        return block.live if covers_block else block.count(self.at, end)
 
     def next_ids(self, first: int, end: int) -> range:
         """Return the consecutive ids from the head `first` on that are below `end`."""
@@ -76,7 +76,7 @@ class Span:
         return Span(self.block, ids, live)
 
     def head(self) -> int:
-        """The next job's id, 0 if there is none."""
+        """Return the next job's id, 0 if there is none."""
         first = self.block.next_live(self.at)
         return first if first < self.end else 0
 

@@ -63,8 +63,8 @@ class Celery:
         self.on_after_configure = Signal("app.on_after_configure")
         self.on_after_finalize = Signal("app.on_after_finalize")
         given = {"broker_url": broker, "result_backend": backend, "include": include}
-        said = {name: value for name, value in given.items() if value is not None}
-        self.conf = Settings({**said, **(changes or {}), **settings}, self._configured)
+        overrides = {name: value for name, value in given.items() if value is not None}
+        self.conf = Settings({**overrides, **(changes or {}), **settings}, self._configured)
         if config_source is not None:
             self.config_from_object(config_source, namespace=namespace)
         self._tasks = TaskRegistry()
@@ -152,7 +152,8 @@ class Celery:
         return datetime.now(self.timezone)
 
     def aware(self, moment: datetime | str) -> datetime:
-        """A naive `eta` or `expires` is UTC, as in Celery, whatever `timezone` says."""
+        """Returns the time with a time zone. A naive `eta` or `expires` is UTC, as in Celery,
+        whatever `timezone` says."""
         if isinstance(moment, str):
             moment = datetime.fromisoformat(moment)
         return moment if moment.tzinfo is not None else moment.replace(tzinfo=UTC)

@@ -139,8 +139,8 @@ class Task:
         return bool(self.app.conf.task_reject_on_worker_lost if own is None else own)
 
     def takes_failure_details(self, args: Any = (), kwargs: Any = ()) -> bool:
-        """Whether this task, as an errback with these stored arguments, is called with the request,
-        the exception and the traceback rather than with the id of the failed task."""
+        """Returns whether this task, as an errback with these stored arguments, is called with the
+        request, the exception and the traceback rather than with the id of the failed task."""
         parameters = signature_of(self.run).parameters.values()
         by_position = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
         free = [each for each in parameters if each.kind in by_position and each.name not in kwargs]
@@ -229,11 +229,11 @@ class Task:
             _raise(exc, Retry("Task can be retried"))
         allowed = self.max_retries if max_retries is None else max_retries
         if allowed is not None and request.retries >= allowed:
-            told = (
+            message = (
                 f"Can't retry {self.name}[{request.id}] args:{request.args} kwargs:{request.kwargs}"
             )
             exceeded = self.MaxRetriesExceededError(
-                told, task_args=request.args, task_kwargs=request.kwargs
+                message, task_args=request.args, task_kwargs=request.kwargs
             )
             _raise(exc, exceeded)
         if eta is not None:
@@ -248,7 +248,8 @@ class Task:
         return retry
 
     def _retry_arguments(self, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        """A new argument replaces the old one, even if only one of them is passed by name."""
+        """Returns the arguments for a retry. A new argument replaces the old one, even if only one
+        of them is passed by name."""
         old_args, old_kwargs = self.request.args, self.request.kwargs
         if (args is None) == (kwargs is None):
             return (old_args, old_kwargs) if args is None else (args, kwargs)
@@ -313,21 +314,22 @@ class Task:
     # -- what subclasses may do around it ----------------------------------------------------------
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
-        """Hook that is called before the task function."""
+        """Runs before the task function. Subclasses may override this hook."""
 
     def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
-        """Hook that is called after the task function has returned."""
+        """Runs after the task function has returned. Subclasses may override this hook."""
 
     def on_retry(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """Hook that is called when the task has asked for a retry."""
+        """Runs when the task has asked for a retry. Subclasses may override this hook."""
 
     def on_failure(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
-        """Hook that is called when the task has failed and will not be retried."""
+        """Runs when the task has failed and will not be retried. Subclasses may override this
+        hook."""
 
     def after_return(
         self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
-        """Hook that is called after `on_success` or `on_failure`."""
+        """Runs after `on_success` or `on_failure`. Subclasses may override this hook."""
 
     # -- in a canvas -------------------------------------------------------------------------------
 

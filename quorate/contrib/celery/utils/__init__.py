@@ -11,7 +11,7 @@ import uuid as _uuid
 
 
 def uuid() -> str:
-    """A new id for a task."""
+    """Returns a new id for a task."""
     return str(_uuid.uuid4())
 
 

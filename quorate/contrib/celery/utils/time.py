@@ -6,15 +6,15 @@ from datetime import UTC, datetime, timedelta
 
 
 def maybe_timedelta(value: float | timedelta | None) -> timedelta | None:
-    """A number of seconds as a timedelta."""
+    """Returns a number of seconds as a timedelta."""
     return timedelta(seconds=value) if isinstance(value, (int, float)) else value
 
 
 def remaining(
     start: datetime, ends_in: timedelta, now: datetime | None = None, relative: bool = False
 ) -> timedelta:
-    """The time from now until `start + ends_in`. With `relative`, that end is rounded down to a
-    whole day, hour or minute, whichever is the largest unit that fits into `ends_in`."""
+    """Returns the time from now until `start + ends_in`. With `relative`, that end is rounded down
+    to a whole day, hour or minute, whichever is the largest unit that fits into `ends_in`."""
     end = start + ends_in
     if relative:
         end = end.replace(microsecond=0)

@@ -33,7 +33,8 @@ _known: dict[str, str] = {}  # The identity of the engine at each address.
 
 
 def default_address() -> str:
-    """DOCKER_HOST, or else the first socket that exists: Docker's, Podman's, or a rootless one."""
+    """Returns DOCKER_HOST, or else the first socket that exists: Docker's, Podman's, or a rootless
+    one."""
     if configured := os.environ.get("DOCKER_HOST"):
         return configured
     own = os.environ.get("XDG_RUNTIME_DIR", "/nowhere")
@@ -77,7 +78,8 @@ class EngineApi:
             )
 
     async def where(self, seconds: float = ANSWER_SECONDS) -> str:
-        """The engine's host name and data directory, which identify it among all workers."""
+        """Returns the engine's host name and data directory, which identify it among all
+        workers."""
         if not self._where:
             reply = await self.call("GET", "/info", seconds=seconds)
             info = reply.body

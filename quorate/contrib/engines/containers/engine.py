@@ -55,7 +55,7 @@ class ContainerEngine:
         rules: ContainerRules,
         notify: Callable[[str], None],
     ) -> None:
-        """`notify` shows a progress message for slow operations."""
+        """Sets up the engine. `notify` shows a progress message for slow operations."""
         self.where = where
         self._notify = notify
         self._api = api
@@ -119,7 +119,8 @@ class ContainerEngine:
         return reply
 
     def _lacks_init(self, reply: Reply) -> bool:
-        """Whether the error is a missing init program. Several jobs may see it concurrently."""
+        """Returns whether the error is a missing init program. Several jobs may see it
+        concurrently."""
         if not any(each in reply.message for each in INITS):
             return False
         if self._api.has_init:
@@ -130,7 +131,8 @@ class ContainerEngine:
         return True
 
     async def _pull(self) -> None:
-        """If the login cannot be read, the pull is anonymous, because the image may be public."""
+        """Pulls the image. If the login cannot be read, the pull is anonymous, because the image
+        may be public."""
         self._notify(f"Pulling the image {self._asked.image}")
         name, tag = tagged(self._asked.image)
         headers, note = {}, ""
@@ -155,7 +157,8 @@ class ContainerEngine:
     # -- follow ----------------------------------------------------------------------------------
 
     async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
-        """A followed log can end early, so the log is read once more after the container ends."""
+        """Yields the container's log lines. A followed log can end early, so the log is read once
+        more after the container ends."""
         reader = self._reader = self._reader or LogReader(after)
         while _is_running(state := await self._state(name)):
             async for line in self._read(name, reader, follow=True):
@@ -218,7 +221,7 @@ class ContainerEngine:
     # -- end -------------------------------------------------------------------------------------
 
     async def stop(self, name: str, grace_seconds: float) -> None:
-        """SIGTERM, then SIGKILL."""
+        """Stops the container with SIGTERM, then SIGKILL."""
         await self._api.call(
             "POST",
             f"/containers/{name}/stop",
@@ -241,7 +244,7 @@ async def remove(api: EngineApi, name: str) -> None:
 
 
 async def names_of_all(api: EngineApi) -> list[str]:
-    """The names of all containers that belong to jobs."""
+    """Returns the names of all containers that belong to jobs."""
     query: dict[str, str | int] = {"all": 1, "filters": json.dumps({"label": ["quorate.job"]})}
     reply = await api.call("GET", "/containers/json", query=query)
     if not reply.is_ok:
@@ -262,7 +265,8 @@ def _contains_any(message: str, texts: Iterable[str]) -> bool:
 
 
 def _refusal(message: str, reply: Reply) -> Exception:
-    """Docker reports a permanent error by its status. Podman answers 500 to every error."""
+    """Returns the exception for an error response. Docker reports a permanent error by its status.
+    Podman answers 500 to every error."""
     is_final = reply.status < 500 or _contains_any(reply.message, WRONG)
     return (EngineRefused if is_final else WorkFailed)(message)
 

@@ -118,7 +118,7 @@ class LogReader:
                 yield self._line(is_error)
 
     def rest(self) -> list[Line]:
-        """The lines that the program left without a line break when it ended."""
+        """Returns the lines that the program left without a line break when it ended."""
         return [self._line(is_error) for is_error in (False, True) if self._begun[is_error]]
 
     def _line(self, is_error: bool) -> Line:

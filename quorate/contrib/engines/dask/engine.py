@@ -105,7 +105,8 @@ class DaskEngine:
         self._future: Any = None  # The future that `lines` has followed.
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """If this worker dies before the task is published, Dask cancels the task."""
+        """Submits and publishes the task. If this worker dies before the task is published, Dask
+        cancels the task."""
         if await self._cluster.found(name) is not None:
             return False
         client = await self._cluster.client()
@@ -134,18 +135,18 @@ class DaskEngine:
         client.subscribe_topic(name, news.put_nowait)
         over = asyncio.ensure_future(_over(future))
         over.add_done_callback(lambda _: news.put_nowait(None))
-        log, is_heard = _Log(after), False
+        log, has_received = _Log(after), False
         try:
             # Only the delivery of an unread line proves that the subscription is active.
             while True:
                 for line in log.read(await self._cluster.asked(client.get_events(name))):
                     yield line
-                if is_heard:
+                if has_received:
                     break
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_SECONDS):
                         event = await news.get()
-                    is_heard = event is None or log.is_unread(event)
+                    has_received = event is None or log.is_unread(event)
             while event is not None and (event := await news.get()) is not None:
                 for line in log.read([event]):
                     yield line
@@ -204,13 +205,14 @@ async def remove(cluster: DaskCluster, name: str) -> None:
 
 
 async def names_of_all(cluster: DaskCluster) -> list[str]:
-    """The names of all published datasets, including those of other applications."""
+    """Returns the names of all published datasets, including those of other applications."""
     client = await cluster.client()
     return [str(name) for name in await cluster.asked(client.list_datasets())]
 
 
 def _is_disconnected(future: Any) -> bool:
-    """Whether the future was cancelled locally. Such a future no longer belongs to its client."""
+    """Returns whether the future was cancelled locally. Such a future no longer belongs to its
+    client."""
     client = future.client
     is_dropped = client.status != "running" or future.key not in client.futures
     return bool(future.status == "cancelled" and is_dropped)

@@ -163,7 +163,7 @@ def find_access() -> Access:
 
 
 def _merged(paths: list[Path]) -> dict[str, Any]:
-    """The first file that defines a name or the current context wins."""
+    """Merges kubeconfig files. The first file that defines a name or the current context wins."""
     merged: dict[str, Any] = {"current-context": "", **{section: {} for section in SECTIONS}}
     for path in paths:
         config = _read(path) or {}
@@ -176,7 +176,7 @@ def _merged(paths: list[Path]) -> dict[str, Any]:
 
 
 def _with_absolute_paths(entry: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Paths are relative to the file that contains them."""
+    """Makes the paths absolute. They are relative to the file that contains them."""
     entry |= {name: folder / entry[name] for name in PATHS if entry.get(name)}
     if os.sep in (entry.get("exec") or {}).get("command", ""):
         entry["exec"] = {**entry["exec"], "command": str(folder / entry["exec"]["command"])}
@@ -235,7 +235,8 @@ def _named(config: Mapping[str, Any], section: str, name: str) -> Mapping[str, A
 
 
 def _content(entry: Mapping[str, Any], name: str) -> bytes:
-    """A certificate or key, which is either embedded or in a file. Empty if there is none."""
+    """Returns a certificate or key, which is either embedded or in a file. The result is empty if
+    there is none."""
     if embedded := entry.get(f"{name}-data"):
         return base64.b64decode(embedded)
     return Path(entry[name]).read_bytes() if entry.get(name) else b""

@@ -65,7 +65,8 @@ class KubernetesEngine:
         self._pod_id = ""  # The random suffix of the name of the pod that was followed last.
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """Kubernetes accepts each name once, so a repeated request creates no second Job."""
+        """Creates the Job. Kubernetes accepts each name once, so a repeated request creates no
+        second Job."""
         body = manifest_of(self._asked, name, environment)
         reply = await self._api.call("POST", self._api.jobs, body)
         if reply.status == 409:
@@ -84,7 +85,8 @@ class KubernetesEngine:
     # -- follow ----------------------------------------------------------------------------------
 
     async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
-        """A followed log can end early, so the log is read once more after the pod has ended.
+        """Yields the pod's log lines. A followed log can end early, so the log is read once more
+        after the pod has ended.
 
         A position is that of `Place`, a slash and the pod's id: a Job that was suspended while it
         ran gets a new pod when it is resumed."""
@@ -197,7 +199,8 @@ class KubernetesEngine:
             self._log_status(f"The pod is running, but its log cannot be read: {error}")
 
     async def ended(self, name: str) -> Ended:
-        """A pod that was preempted or deleted is replaced without using a retry of the job."""
+        """Returns how the Job ended. A pod that was preempted or deleted is replaced without using
+        a retry of the job."""
         if self._given_up is not None:
             return self._given_up
         if self._pod is not None and self._pod.ended is not None:
@@ -255,13 +258,14 @@ async def remove(api: KubernetesApi, name: str) -> None:
 
 
 async def names_of_all(api: KubernetesApi) -> list[str]:
-    """The names of all Jobs that Quorate manages in the namespace."""
+    """Returns the names of all Jobs that Quorate manages in the namespace."""
     reply = await api.call("GET", api.jobs, query={"labelSelector": SELECTOR})
     return [job["metadata"]["name"] for job in _good(reply)["items"]]
 
 
 def _end_of(job: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """The condition that has ended the Job. Other conditions, such as Suspended, are no end."""
+    """Returns the condition that has ended the Job. Other conditions, such as Suspended, are no
+    end."""
     conditions = (job.get("status") or {}).get("conditions") or []
     ends = (each for each in conditions if each["type"] in ("Complete", "Failed"))
     return next((each for each in ends if each["status"] == "True"), None)
@@ -272,7 +276,7 @@ def _is_deleted(pod: Mapping[str, Any]) -> bool:
 
 
 def _current_pod(job: Mapping[str, Any], pods: list[Any]) -> Mapping[str, Any] | None:
-    """The pod whose end is the end of the job.
+    """Returns the pod whose end is the end of the job.
 
     A deleted pod counts only if it has completed the Job. Otherwise it was interrupted, even if its
     program answered SIGTERM with exit code 0."""
@@ -318,8 +322,8 @@ def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
     is_disrupted = disruption.get("status") == "True" and status.get("reason") != "Evicted"
     ended = None
     if "terminated" in state or status.get("phase") in ("Succeeded", "Failed"):
-        told = str(status.get("message") or disruption.get("message") or "")
-        ended = _end(state.get("terminated"), str(status.get("reason") or ""), told, memory)
+        message = str(status.get("message") or disruption.get("message") or "")
+        ended = _end(state.get("terminated"), str(status.get("reason") or ""), message, memory)
     waiting = state.get("waiting") or {}
     return PodState(
         pod["metadata"]["name"],
@@ -351,8 +355,8 @@ def _is_permanent_failure(waiting: Mapping[str, Any]) -> bool:
 def _end(
     terminated: Mapping[str, Any] | None, reason: str, message: str, memory: int | str | None
 ) -> Ended:
-    told = terminated or {}
-    code, why = int(told.get("exitCode", 1)), str(told.get("reason", ""))
+    termination = terminated or {}
+    code, why = int(termination.get("exitCode", 1)), str(termination.get("reason", ""))
     if why == "OOMKilled":
         return Ended(code, f"The pod needed more memory than {memory or 'its node has'}")
     if reason == "Evicted":
@@ -360,5 +364,5 @@ def _end(
     if terminated is None or (code and (reason or message)):
         return Ended(code or 1, ": ".join(["The pod failed", *filter(None, (reason, message))]))
     if code and why not in ("Error", ""):  # Such as ContainerCannotRun.
-        return Ended(code, f"The program did not start: {why}: {told.get('message', '')}")
+        return Ended(code, f"The program did not start: {why}: {termination.get('message', '')}")
     return Ended(code)

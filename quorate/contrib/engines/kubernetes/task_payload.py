@@ -124,7 +124,7 @@ def _literal(text: str) -> str:
 
 
 def merged(base: Any, over: Any) -> Any:
-    """Values of `over` win, and null removes a field."""
+    """Merges two values. Values of `over` win, and null removes a field."""
     if isinstance(base, dict) and isinstance(over, dict):
         both = {name: merged(base.get(name), value) for name, value in over.items()}
         return {name: value for name, value in {**base, **both}.items() if value is not None}

@@ -76,6 +76,6 @@ class RayApi(HttpApi):
 
 
 def brief(reply: Reply) -> str:
-    """Ray reports errors as tracebacks. This is the last line."""
+    """Returns the last line of an error, because Ray reports errors as tracebacks."""
     lines = [line for line in reply.message.splitlines() if line.strip(" .")]
     return lines[-1][:500] if lines else f"status {reply.status}"

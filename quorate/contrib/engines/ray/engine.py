@@ -32,7 +32,8 @@ class RayEngine:
         self._asked = asked
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """Ray reports a duplicate name in several ways, so any error is followed by a look-up."""
+        """Submits the Ray job. Ray reports a duplicate name in several ways, so any error is
+        followed by a look-up."""
         body = submission_of(self._asked, name, environment)
         reply = await retrying_server_errors(
             partial(self._api.call, "POST", JOBS, body),
@@ -42,11 +43,12 @@ class RayEngine:
             return True
         if await seen(self._api, name) is not None:
             return False
-        told = f"Ray rejected the job: {brief(reply)}"
-        raise (WorkFailed if reply.status >= 500 else EngineRefused)(told)
+        message = f"Ray rejected the job: {brief(reply)}"
+        raise (WorkFailed if reply.status >= 500 else EngineRefused)(message)
 
     async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
-        """Ray always sends a log from its start, so a position is a number of lines.
+        """Yields the job's log lines. Ray always sends a log from its start, so a position is a
+        number of lines.
 
         The socket cannot tell the end of a log from an error, so the log is downloaded once more
         after the program has ended."""
@@ -54,9 +56,9 @@ class RayEngine:
         while (job := await seen(self._api, name)) is not None:
             is_over, count, before = job["status"] in FINISHED_STATES, 0, number
             node_id = job.get("driver_node_id") or ""
-            pieces = self._api.whole_log(name, node_id) if is_over else self._api.log(name)
+            chunks = self._api.whole_log(name, node_id) if is_over else self._api.log(name)
             try:
-                async with aclosing(_split(pieces, is_final=is_over)) as lines:
+                async with aclosing(_split(chunks, is_final=is_over)) as lines:
                     async for text in lines:
                         count += 1
                         if count > number:
@@ -101,12 +103,12 @@ class RayEngine:
         await remove(self._api, name)
 
 
-async def _split(pieces: AsyncGenerator[str], *, is_final: bool) -> AsyncGenerator[str]:
+async def _split(chunks: AsyncGenerator[str], *, is_final: bool) -> AsyncGenerator[str]:
     """Yields lines. A last line without a line break is complete only if the log `is_final`."""
     begun = ""
-    async with aclosing(pieces):
-        async for piece in pieces:
-            *ended, begun = (begun + piece).split("\n")
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            *ended, begun = (begun + chunk).split("\n")
             for text in ended:
                 yield text
     if begun and is_final:
@@ -149,7 +151,7 @@ async def remove(api: RayApi, name: str) -> None:
 
 
 async def names_of_all(api: RayApi) -> list[str]:
-    """The names of all Ray jobs that Quorate has submitted."""
+    """Returns the names of all Ray jobs that Quorate has submitted."""
     reply = await api.call("GET", JOBS)
     if not reply.is_ok:
         raise EngineUnavailable(f"Ray could not list its jobs: {brief(reply)}")

@@ -51,22 +51,22 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
     if not documents.is_json(text) and not _YAML.search(text):
         return _crontab(args, place, text)
     zone = args.timezone or "UTC"
-    told = f"entries without a time zone use {zone} (--timezone)"
+    note = f"entries without a time zone use {zone} (--timezone)"
     cronjobs = partial(kubernetes.read, timezone=zone, on_worker=args.run_on == "worker")
     try:
         if not documents.is_json(text):
-            return Read(cronjobs(documents.yaml_documents(text)), told)
+            return Read(cronjobs(documents.yaml_documents(text)), note)
         found = documents.json_documents(text)
         if kubernetes.is_kubernetes(found):
-            return Read(cronjobs(found), told)
+            return Read(cronjobs(found), note)
         if dkron.is_dkron(found):
-            return Read(dkron.read(found, timezone=zone), told)
+            return Read(dkron.read(found, timezone=zone), note)
         value = found[0].value
         if isinstance(value, dict) and "scheduler_version" in value:
             return Read(apscheduler.read_export(text), "jobs of APScheduler")
         if isinstance(value, list) and all(isinstance(e, dict) and "model" in e for e in value):
             tables = celery_beat.tables_of_fixture(value)
-            return Read(celery_beat.read_models(tables, zone), told)
+            return Read(celery_beat.read_models(tables, zone), note)
     except (KeyError, RecursionError, TypeError, ValueError) as error:
         raise UsageError(f"the schedules in {place} cannot be read: {error}") from error
     raise UsageError(
@@ -76,12 +76,12 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
 
 
 def _crontab(args: Namespace, place: str, text: str) -> Read:
-    zone, whence = (args.timezone, "--timezone") if args.timezone else machine_zone()
+    zone, zone_source = (args.timezone, "--timezone") if args.timezone else machine_zone()
     users = _has_users(args, place, text)
     entries = crontab.read(text, timezone=zone, users=users, as_worker=bool(args.any_user))
     column = "a user before each command" if users else "no user column"
-    told = f"times are in {zone} ({whence}); {column} (--user-column)"
-    return Read(entries, told, may_be_empty=True)
+    note = f"times are in {zone} ({zone_source}); {column} (--user-column)"
+    return Read(entries, note, may_be_empty=True)
 
 
 def _has_users(args: Namespace, place: str, text: str) -> bool:
@@ -102,7 +102,7 @@ def _has_users(args: Namespace, place: str, text: str) -> bool:
 
 
 def _users_here() -> Iterator[str]:
-    """The users of this machine whose names are not also programs."""
+    """Yields the users of this machine whose names are not also programs."""
     try:
         import pwd
     except ImportError:
@@ -113,7 +113,7 @@ def _users_here() -> Iterator[str]:
 
 
 def machine_zone() -> tuple[str, str]:
-    """The time zone of this machine's cron, and the setting that it comes from."""
+    """Returns the time zone of this machine's cron, and the setting that it comes from."""
     found: dict[str, str] = {}
     _, is_zone, zone = os.path.realpath("/etc/localtime").partition(ZONEINFO)
     if is_zone:

@@ -21,7 +21,7 @@ LINES_SHOWN_MAX = 8  # per note that applies to many entries
 
 
 def refusal(row: Row) -> str:
-    """The message for a refused entry: its location, the reason, and its text."""
+    """Returns the message for a refused entry: its location, the reason, and its text."""
     assert isinstance(row.entry, Refused)
     return f"{_place(row)}: {row.entry.why} ({' '.join(row.entry.text.split())[:100]})"
 
@@ -65,7 +65,7 @@ def _becomes(row: Row, is_pruning: bool) -> str:
 
 
 def _fields(row: Row, becomes: str) -> dict[str, Any]:
-    """A row of the --json output."""
+    """Returns a row of the --json output."""
     entry, step = row.entry, row.step
     found: dict[str, Any] = {"file": row.place, "becomes": becomes}
     if entry is not None:
@@ -94,7 +94,8 @@ def _show(row: Row, is_pruning: bool) -> None:
 
 
 def _shown(runs: Sequence[str]) -> str:
-    """Local times, with their zone once: 2026-12-23 03:00, 2026-12-24 03:00 Europe/Berlin."""
+    """Formats local times, with their zone once: 2026-12-23 03:00, 2026-12-24 03:00
+    Europe/Berlin."""
     times = [run[:19].replace("T", " ").removesuffix(":00") for run in runs]
     return f"{', '.join(times)} {runs[0].partition('[')[2].rstrip(']')}" if runs else ""
 

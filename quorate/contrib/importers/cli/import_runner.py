@@ -76,7 +76,7 @@ class Plan(NamedTuple):
         return [row.step for row in self.rows if row.step is not None and row.step.does in does]
 
     def new(self) -> list[ScheduleView]:
-        """The schedules that this plan creates, as if they were already stored."""
+        """Returns the schedules that this plan creates, as if they were already stored."""
         return [
             ScheduleView(schedule_id=step.id, tags=step.body["tags"])
             for step in self.steps("create")
@@ -90,7 +90,8 @@ class Plan(NamedTuple):
 async def import_all(
     client: Client, args: Namespace, found: Sequence[Source], options: Mapping[str, Any]
 ) -> int:
-    """A lock allows one import at a time, because concurrent plans would mix their files."""
+    """Runs the import. A lock allows one import at a time, because concurrent plans would mix their
+    files."""
     if args.notify and args.notify not in [each.name for each in await client.channels.list()]:
         raise UsageError(
             f"--notify: there is no channel {args.notify}: create it with `quorate channels set`"
@@ -130,14 +131,14 @@ async def _import_all(
         )
         return 1
     is_pruning = args.prune and not refused
-    is_whole = not refused
+    is_complete = not refused
     for plan in plans:
         undone = await _carry_out(client, plan, is_pruning)
         report.print_report(args, plan, is_pruning, undone)
-        is_whole = is_whole and not undone
+        is_complete = is_complete and not undone
         if args.notify and not await _alert(client, plan, args.notify, undone):
-            is_whole = False
-    return 0 if is_whole else 1
+            is_complete = False
+    return 0 if is_complete else 1
 
 
 async def _plan(
@@ -188,7 +189,7 @@ def _named_once(entries: Sequence[Entry]) -> list[Entry]:
 
 
 def _with(entry: Entry, options: Mapping[str, Any]) -> Entry:
-    """The entry with the job options from the command line."""
+    """Returns the entry with the job options from the command line."""
     if isinstance(entry, Refused) or not options:
         return entry
     return replace(entry, body={**entry.body, **options})
@@ -197,7 +198,8 @@ def _with(entry: Entry, options: Mapping[str, Any]) -> Entry:
 def _require_once(
     planned: Sequence[Planned], source: Source, stored: Sequence[ScheduleView]
 ) -> None:
-    """Two schedules for one line would run it twice. Raises UsageError."""
+    """Refuses entries that were already imported from another source, because they would run twice.
+    Raises UsageError."""
     twice = matching.elsewhere(planned, source.name, stored)
     if not twice:
         return
@@ -211,7 +213,8 @@ def _require_once(
 
 
 def _require_overlap(source: Source, steps: Sequence[Step]) -> None:
-    """If no earlier entry is left, the user may have named the wrong file. Raises UsageError."""
+    """Refuses an import that keeps none of the earlier entries, because the user may have named the
+    wrong file. Raises UsageError."""
     ran = [step for step in steps if step.before and not step.before.paused]
     left = [step for step in ran if step.does == "pause"]
     if len(left) == len(ran) > 1:
@@ -223,8 +226,9 @@ def _require_overlap(source: Source, steps: Sequence[Step]) -> None:
 
 
 def _require_same_task(steps: Sequence[Step]) -> None:
-    """A CronJob that runs on a worker would stop if it moved to Kubernetes unasked, because it then
-    needs another kind of worker. Raises UsageError."""
+    """Refuses to move imported CronJobs from workers to Kubernetes. A CronJob that runs on a worker
+    would stop if it moved to Kubernetes unasked, because it then needs another kind of worker.
+    Raises UsageError."""
     moved = [
         step.id
         for step in steps
@@ -241,8 +245,8 @@ def _require_same_task(steps: Sequence[Step]) -> None:
 
 
 def _require_same_zone(source: Source, steps: Sequence[Step]) -> None:
-    """A crontab uses the time zone of its machine, and a CI runner may have another one. Raises
-    UsageError."""
+    """Refuses to change the time zone of imported crontab lines. A crontab uses the time zone of
+    its machine, and a CI runner may have another one. Raises UsageError."""
     for step in steps:
         before, zone = step.before, step.body.get("timezone")
         is_line = step.planned is not None and not step.planned.name
@@ -287,8 +291,8 @@ async def _forecast(client: Client, rows: Sequence[Row], is_shown: bool) -> list
 
 
 def _timing(step: Step) -> dict[str, Any]:
-    """The fields that decide when the schedule runs, including changes made by hand. The id is
-    included if jitter or an `H` field is derived from it."""
+    """Returns the fields that decide when the schedule runs, including changes made by hand. The id
+    is included if jitter or an `H` field is derived from it."""
     body = dict(step.body)
     if step.before is not None:
         body = {**msgspec.to_builtins(step.before), **step.changes}
@@ -343,8 +347,8 @@ async def _carry_out(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
         if step.does == "create":
             await client.transport.json("PUT", path, with_explicit_references(step.body))
         elif step.does == "change":
-            told = {n: value for n, value in step.changes.items() if n not in ("paused", "note")}
-            await client.transport.json("PATCH", path, with_explicit_references(told))
+            changes = {n: value for n, value in step.changes.items() if n not in ("paused", "note")}
+            await client.transport.json("PATCH", path, with_explicit_references(changes))
         if step.resumes:
             await client.schedules.resume(schedule_id)
 

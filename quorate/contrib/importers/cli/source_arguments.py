@@ -49,8 +49,8 @@ def sources(args: Namespace) -> list[Source]:
     if args.source is None:
         return found
     parts = [part for source in found for part in source.parts]
-    told = dict.fromkeys(line for source in found for line in source.told)
-    return [Source(args.source, parts, list(told))]
+    notes = dict.fromkeys(line for source in found for line in source.told)
+    return [Source(args.source, parts, list(notes))]
 
 
 def _source(args: Namespace, place: str) -> Source:
@@ -73,21 +73,21 @@ def _source(args: Namespace, place: str) -> Source:
         if not path.is_dir():
             return _joined(name, [(place, _file(args, path))])
         files, left_out = _files_of(path)
-        told = [f"ignored, as cron ignores them: {', '.join(left_out)}"] if left_out else []
-        return _joined(name, [(str(file), _file(args, file)) for file in files], told)
+        notes = [f"ignored, as cron ignores them: {', '.join(left_out)}"] if left_out else []
+        return _joined(name, [(str(file), _file(args, file)) for file in files], notes)
     except OSError as error:
         raise UsageError(
             f"cannot read the schedules in {place}: {error.strerror or error}"
         ) from error
 
 
-def _joined(name: str, found: Sequence[tuple[str, Read]], told: Sequence[str] = ()) -> Source:
+def _joined(name: str, found: Sequence[tuple[str, Read]], notes: Sequence[str] = ()) -> Source:
     if not any(read.entries or read.may_be_empty for _, read in found):
         raise UsageError(
             f"{name} has no schedules, so nothing was changed: is it the right source?"
         )
     parts = [Part(place, read.entries) for place, read in found]
-    return Source(name, parts, [*dict.fromkeys(read.told for _, read in found), *told])
+    return Source(name, parts, [*dict.fromkeys(read.told for _, read in found), *notes])
 
 
 def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
@@ -99,7 +99,8 @@ def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
 
 
 def _file(args: Namespace, path: Path) -> Read:
-    """Some dbm implementations add a suffix to the file name, so the path may not exist."""
+    """Reads a source file. Some dbm implementations add a suffix to the file name, so the path may
+    not exist."""
     raw = b"" if not path.exists() and formats.is_shelf(path) else path.read_bytes()
     return formats.of_file(args, path, raw) or _text(args, str(path), raw)
 

@@ -101,7 +101,8 @@ def weekday(day: int) -> int:
 
 
 def next_day(days: Days, from_day: int) -> int | None:
-    """The first day (since 1970) at or after `from_day`; None when none comes in 50 years."""
+    """Returns the first day (since 1970) at or after `from_day`, or None when none comes in 50
+    years."""
     if not days.years:
         return _next_in_any_year(days, from_day)
     for year in days.years:
@@ -179,12 +180,12 @@ def _written(numbers: tuple[int, ...], count: int) -> str:
 
 
 def _weekdays(weekday: int, first: int, length: int) -> list[int]:
-    """The days of the month that are this weekday; `first` is the weekday of the 1st."""
+    """Returns the days of the month that are this weekday; `first` is the weekday of the 1st."""
     return list(range((weekday - 1 - first) % 7 + 1, length + 1, 7))
 
 
 def _nearest(day: int, first: int, length: int) -> int:
-    """The working day nearest to `day` that does not leave the month."""
+    """Returns the working day nearest to `day` that does not leave the month."""
     beyond = (first + day - 1) % 7 - SATURDAY
     if beyond < 0:
         return day

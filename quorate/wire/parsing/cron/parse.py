@@ -30,7 +30,7 @@ class Expression(Struct, frozen=True):
     wildcard: bool
 
     def next_local(self, after_s: int) -> int | None:
-        """The first matching second strictly after `after_s`, both in local time."""
+        """Returns the first matching second strictly after `after_s`, both in local time."""
         day, second = divmod(after_s + 1, DAY_S)
         found = next_day(self.days, day)
         if found is None:

@@ -148,14 +148,15 @@ class Zone:
             changes, at = list(self._changes(year)), 0
 
     def instant_s(self, local_s: int) -> int:
-        """The first instant at which the local time is `local_s`, or has just jumped over it."""
+        """Returns the first instant at which the local time is `local_s`, or has just jumped over
+        it."""
         for stretch in self.stretches(local_s - 2 * DAY_S):
             if local_s < stretch.end_s + stretch.offset_s:
                 return max(stretch.start_s, local_s - stretch.offset_s)
         return END_S
 
     def _moves(self, year: int) -> bool:
-        """Whether the offset can change in this year or later."""
+        """Returns whether the offset can change in this year or later."""
         return self._ruled or year <= self._last_year
 
     def _changes(self, year: int) -> tuple[Change, ...]:
@@ -178,7 +179,7 @@ class Zone:
             left_s, left = right_s, right
 
     def _halve(self, left_s: int, right_s: int, left: int) -> int:
-        """The first second after `left_s` whose offset is no longer `left`."""
+        """Returns the first second after `left_s` whose offset is no longer `left`."""
         while right_s - left_s > 1:
             middle_s = (left_s + right_s) // 2
             if self.offset_s(middle_s) == left:
@@ -198,9 +199,9 @@ def zone(name: str) -> Zone:
 
 def local_text(instant_ms: int, timezone: str) -> str:
     """Formats a timestamp like 2027-03-28T03:00:00+02:00[Europe/Berlin], with any milliseconds."""
-    moment = zone(timezone)
+    tz = zone(timezone)
     at_s, ms = divmod(instant_ms, 1000)
-    offset_s = moment.offset_s(at_s)
+    offset_s = tz.offset_s(at_s)
     local = datetime.fromtimestamp(at_s + offset_s, UTC).strftime("%Y-%m-%dT%H:%M:%S")
     sign = "-" if offset_s < 0 else "+"
     hours, minutes = divmod(abs(offset_s) // 60, 60)
