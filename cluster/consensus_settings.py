@@ -14,7 +14,7 @@ from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.machine.feature_level_support import Support
 from cluster.settings import Settings
 from cluster.vitals import memory
-from quorate.wire.package_versions import release_of
+from quorate.wire.installed_package_version import release_of
 
 LOG_PART = 8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
 

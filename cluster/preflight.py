@@ -11,7 +11,7 @@ from cluster.backup import BackupError
 from cluster.consensus import ConsensusConfig, ConsensusStartError, check_tls
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.members.identity import decode_identity
+from cluster.consensus.members.data_folder_identity import decode_identity
 from cluster.settings import parse_address
 
 # These name Quorate, because an embedded node's errors appear among another program's messages.

@@ -18,7 +18,7 @@ from cluster import Node, Settings
 from cluster.actors.dispatch.assignment_delivery import Delivery
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.fast_result_waits import JobWaits
-from cluster.api.jobs.cached_plans import Plans
+from cluster.api.jobs.validated_options_cache import Plans
 from cluster.api.workers import durable_step_frames
 from cluster.consensus.raft_protocol import Core
 from cluster.machine.feature_level_support import HIGHEST_LEVEL

@@ -12,8 +12,8 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
+from cluster.api.jobs.finished_job_peer_lookup import statuses
 from cluster.api.jobs.lookup_and_listing import parse_job_id
-from cluster.api.jobs.peer_lookup import statuses
 from cluster.api.payload_store_name_prefixes import marks_of
 from cluster.machine import views
 from quorate.wire.large_value_store import (

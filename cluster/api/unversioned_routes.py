@@ -21,8 +21,11 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import NULL, time_field, worker_text
+from cluster.api.jobs.finished_job_peer_lookup import (
+    AppliedButNotLocalError,
+    NotInLocalHistoryError,
+)
 from cluster.api.jobs.lookup_and_listing import find_job, page, parse_job_id
-from cluster.api.jobs.peer_lookup import AppliedButNotLocalError, NotInLocalHistoryError
 from cluster.api.jobs.request_to_job_groups import definition_payload, group_of
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, ids_of, request_key, submit
 from cluster.api.nodes.stats import stats_of

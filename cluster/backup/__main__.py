@@ -24,6 +24,7 @@ from quorate.wire.parsing.timestamps import parse_moment
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .archived_log_coverage import reach
+from .detach_restored_state import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, allows_fencing
 from .errors import BackupError
 from .listing import chosen, earlier_backup_with_more_history, folder_of, has_log, listed
 from .log_archive import Target, utc
@@ -31,7 +32,6 @@ from .manifest import Manifest
 from .object_store import fetched, fetched_log, is_address
 from .open_compressed_backup import open_bundle
 from .restore import Restored, restore, verify
-from .restored_state_cleanup import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, allows_fencing
 from .tar_format import Bundle
 
 CLOCK_TOLERANCE_MS = 60_000

@@ -2,7 +2,7 @@
 
     <folder>/<cluster id>/full-<index>-<created ms>.tar
     <folder>/<cluster id>/log-<first index>-<writer id>.kept
-    <folder>/<cluster id>/life.json         the owner, see `folder_ownership.py`
+    <folder>/<cluster id>/life.json         the owner, see `one_incarnation_per_folder.py`
 
 A restored cluster has a new id, so it never writes among the files of the original cluster.
 """
@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .atomic_files import PART, make_folder, replace_file
-from .folder_ownership import MARK
 from .history_coverage import HistoryRangeCache
 from .log_archive import kept_files, last_index, needed
+from .one_incarnation_per_folder import MARK
 
 # A file that was not modified for this long may have been abandoned by its writer.
 LEFT_S = 3_600.0

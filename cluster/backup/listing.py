@@ -17,13 +17,13 @@ from cluster.history.transfer.gaps import without
 
 from .atomic_files import PART
 from .errors import BackupError
-from .folder_ownership import MARK
 from .history_coverage import held
 from .layout_and_retention import FULL
 from .log_archive import COPY as LOG
 from .log_archive import utc
 from .manifest import MANIFEST, Manifest, decode_manifest
 from .object_store import Store, is_address, reason
+from .one_incarnation_per_folder import MARK
 from .open_compressed_backup import manifest_of, open_plain
 
 # In a store, only objects with these suffixes are opened.

@@ -25,11 +25,11 @@ from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
 
 from .atomic_files import PART, final_name, make_folder, part_name, replace_file
 from .errors import BackupError
-from .folder_ownership import MARK
 from .history_coverage import HistoryRangeCache
 from .layout_and_retention import FULL
 from .log_archive import COPY, last_index
 from .log_archive import NAME as LOG
+from .one_incarnation_per_folder import MARK
 from .tar_format import CHUNK_BYTES
 from .writable_check import require_folder
 

@@ -22,11 +22,11 @@ from cluster.settings import Settings
 from cluster.step_result_spilling import StepStore
 
 from .archived_log_coverage import replay_to_the_end
+from .detach_restored_state import detach, is_quiet
 from .errors import BackupError
 from .job_history_backup import HistoryRestorer, lacking, read_history, read_steps
 from .log_archive import Target, check_target, utc
 from .manifest import HISTORY, STATE, STEPS
-from .restored_state_cleanup import detach, is_quiet
 from .tar_format import Bundle
 
 HISTORY_FILE = "history.sqlite"

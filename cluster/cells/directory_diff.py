@@ -24,7 +24,7 @@ from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import Key
-from cluster.machine.access.sign_ons import SignOn
+from cluster.machine.access.trusted_sso_issuers import SignOn
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.cells import Cell, CopyDirectory, Placement, Urls
 from cluster.machine.state import State

@@ -29,7 +29,7 @@ from cluster.api.http.forwarding import (
 )
 from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.api.http.worker_websocket_relay import ASKED, relay
-from cluster.api.jobs.peer_lookup import SAFE_METHODS
+from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.peer_cell_client import Peers, unreachable
 from cluster.cells.target_cell_lookup import TENANT, targets_of
 from cluster.machine import cells as tables

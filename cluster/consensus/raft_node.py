@@ -23,11 +23,11 @@ from .log.journal import Journal
 from .log.recovery import Recovered, read_journal, settle
 from .log.segments import Batch, SegmentFiles
 from .log.spill_to_disk import LogSpiller, ReadAhead
-from .members.change_request import RETRY_S, change_members
 from .members.current_configuration import Roster
-from .members.identity import Identity, cluster_id_of, cluster_key, new_identity
+from .members.data_folder_identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.member_list import NOBODY, MemberList, Standing
 from .members.refused_connection_messages import explanation
+from .members.run_membership_change import RETRY_S, change_members
 from .network.listener import split_address
 from .public_types import (
     ConsensusConfig,

@@ -32,12 +32,12 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.jobs import lock_handover
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
-from cluster.machine.jobs.links import follow_up_immediate_dispatch, job_end_watchers
+from cluster.machine.jobs.links import follow_up_immediate_dispatch, notify_dependents_of_job_end
 from cluster.machine.locks import new_leader
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.overlap import settle
 from cluster.machine.state import NO_JOBS, State
-from cluster.machine.time.forward_jumps import LEAP_MS, with_leap
+from cluster.machine.time.forward_jump_records import LEAP_MS, with_leap
 from cluster.machine.time.replicated_timers import (
     BLOCK_DUE,
     DEADLINE,
@@ -228,7 +228,7 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
         if at > first and (at - first) % NOTIFIED_AT_ONCE == 0:
             yield
         try:
-            yield from job_end_watchers.notify_watchers(state, ended[at], effects)
+            yield from notify_dependents_of_job_end.notify_watchers(state, ended[at], effects)
         except MemoryError:
             raise
         except Exception as bug:
@@ -332,7 +332,7 @@ def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Steps[
     if tables.watched:
         error = letter.error_type, letter.error_message
         finished = Finished(letter.job, letter.finished_ms, None, *error)
-        yield from job_end_watchers.notify_stopped(state, row, finished, effects)
+        yield from notify_dependents_of_job_end.notify_stopped(state, row, finished, effects)
     flow = tables.workflows.by_id.get(row.workflow_id)
     if flow is not None and not tables.stopping.are_of(flow.id):
         yield from start_held_steps(state, flow, effects)

@@ -24,7 +24,7 @@ from cluster.schedule_timing_types import Count
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 CALENDARS_MAX = 1_000
 CALENDAR_DAYS_MAX = 10_000

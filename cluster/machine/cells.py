@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from cluster.machine.access.api_keys import Key, KeyId, Opening
 from cluster.machine.access.role_types import TenantName
-from cluster.machine.access.sign_ons import SignOn, SignOns
+from cluster.machine.access.trusted_sso_issuers import SignOn, SignOns
 from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -29,7 +29,7 @@ from cluster.schedule_timing_types import Count
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 HOME = "home"
 CELLS_MAX = 64

@@ -29,7 +29,7 @@ from cluster.schedule_timing_types import Count, Ms, Plan, key_bucket
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 MESSAGE_CHARACTERS_MAX = 1_000
 REPORT_AGAIN_MS = 600_000  # how long the script from `quorate checkins command` retries

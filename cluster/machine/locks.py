@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 LOCKS_MAX, LOCKS_SHARE = 100_000, 1_000
 QUEUED_MAX = 1_000  # waiters per lock

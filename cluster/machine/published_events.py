@@ -22,7 +22,7 @@ from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 EVENTS_MAX = 100_000
 BYTES_MAX = 64 << 20  # total size of the kept payloads

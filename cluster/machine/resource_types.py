@@ -10,7 +10,7 @@ MODULES = (
     "access.api_keys",
     "access.payload_encryption_keys",
     "access.secrets",
-    "access.sign_ons",
+    "access.trusted_sso_issuers",
     "access.tenants",
     "alerts.table",
     "audit.resource_type",

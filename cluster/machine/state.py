@@ -15,14 +15,14 @@ from cluster.machine.feature_level_support import (
     REPAIRS,
 )
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.cost_accounting import with_spent
 from cluster.machine.jobs.dead_letters.table import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
+from cluster.machine.jobs.per_job_cost_totals import with_spent
 from cluster.machine.limits.circuit_breakers import end_probe
 from cluster.machine.tables import Job, Tables, Totals, new_row
-from cluster.machine.time.forward_jumps import Leap
+from cluster.machine.time.forward_jump_records import Leap
 from cluster.machine.time.replicated_timers import Timers
 
 FIRST_ID = 1

@@ -19,33 +19,33 @@ from sortedcontainers import SortedDict
 from cluster.machine.access.api_keys import Keys, Openings
 from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
-from cluster.machine.access.sign_ons import SignOns
 from cluster.machine.access.tenant_task_names import own_task
 from cluster.machine.access.tenants import Tenants
+from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.alerts.channels import Channels
 from cluster.machine.alerts.table import Alerts, Incidents
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
-from cluster.machine.audit.tenant_retention import AuditShares
+from cluster.machine.audit.older_entries_per_tenant import AuditShares
 from cluster.machine.audit.trail import Audit
 from cluster.machine.base.reducer_registry import AnyTable, counted
 from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.calendars import Calendars
 from cluster.machine.checkins import Checkins
 from cluster.machine.durable.child_call_table import Callers
-from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
+from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoints
-from cluster.machine.jobs.cost_accounting import Spending
 from cluster.machine.jobs.dead_letters.table import DeadLetters
 from cluster.machine.jobs.description_and_metadata import JobNotes
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKeys
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import KeyRecord, UniqueRecord
-from cluster.machine.jobs.links.job_end_watchers import Watched
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import Turns
+from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, new_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
 from cluster.machine.limits.circuit_breakers import Breakers

@@ -32,7 +32,7 @@ from cluster.schedule_timing_types import Count, Ms
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 VERSIONS_MAX = 100  # per template, not counting tagged versions and the active one
 KEPT_BYTES_MAX = 4 << 20  # for all versions of one template

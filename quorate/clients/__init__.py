@@ -2,9 +2,9 @@
 
 `Client` (client.py) has one attribute for each resource of the API (resources/), and `SyncClient`
 (sync.py) offers the same methods without an event loop. A submission is a `JobRequest`
-(job_request_builder.py). Concurrent submissions are joined into batches (batching.py) and sent by
-the `Transport` (transport.py), which retries and fails over between nodes. A `Handle` (handle.py)
-waits for the job's result.
+(job_request_builder.py). Concurrent submissions are joined into batches (submission_batching.py)
+and sent by the `Transport` (transport.py), which retries and fails over between nodes. A `Handle`
+(handle.py) waits for the job's result.
 
 Invariants:
 

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ..errors import ClientClosed, QuorateError
-from .batching import is_new, submit_all
 from .connection.sync_async_bridge import RUNNER
 from .current_job import CURRENT, RunningJob
 from .job_request_builder import JobRequest
+from .submission_batching import is_new, submit_all
 from .transport import Transport
 
 if TYPE_CHECKING:

@@ -13,10 +13,9 @@ from msgspec import UNSET
 
 from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
-from .batching import ExistingJobId, Submitter, is_new, submit_all, submit_one
 from .child_jobs import submitted
 from .connection.credentials import Credentials
-from .connection.per_loop_storage import PerLoop
+from .connection.event_loop_local import PerLoop
 from .connection.sync_async_bridge import is_blocking, on_loop
 from .handle import Handle
 from .job_request_builder import JobRequest, SubmitOptions, job_request
@@ -25,6 +24,7 @@ from .large_payloads import LargePayloads
 from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
+from .submission_batching import ExistingJobId, Submitter, is_new, submit_all, submit_one
 from .submission_telemetry_hooks import submitting
 from .transport import Consistency, Transport
 from .wait_for_many import BlockingWaiter, Waiter

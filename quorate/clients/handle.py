@@ -24,11 +24,11 @@ from ..errors import (
 from .child_jobs import awaited
 from .connection.sync_async_bridge import now
 from .current_job import CURRENT, waiting_for_others
-from .deadlock_detection import detecting_deadlock
 from .durations import Duration, to_seconds
 from .resources.job_output_stream import Stream
 from .response_types import JobView, Why
 from .transport import Consistency
+from .wait_reports_for_deadlocks import detecting_deadlock
 
 if TYPE_CHECKING:
     from ..wire.durable import Name

@@ -47,10 +47,10 @@ from .connection.addresses import Addresses, is_url
 from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
 from .connection.default_retry_duration import default_seconds
+from .connection.event_loop_local import PerLoop
 from .connection.http1 import NOT_SENT, Timeout, target_of
 from .connection.member_discovery import LEADER_HEADER, DiscoveryTask, DiscoveryThread
 from .connection.per_loop_connections import LoopConnections, once
-from .connection.per_loop_storage import PerLoop
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .texts.secret_masking import masked

@@ -21,7 +21,7 @@ from ..application.durable.child_calls import INHERITED, INHERITED_BY_DEFAULT
 from ..application.durable.step_names import _PARTS
 from ..application.durable.step_threads import STEP
 from ..clients import payloads
-from ..clients.deadlock_detection import LOCK_OWNERS
+from ..clients.wait_reports_for_deadlocks import LOCK_OWNERS
 from ..errors import BeginAgain, NonRetryable, RetryLater
 from ..wire.parsing.flags_encoded_as_whitespace import given
 from .memory_step_store import MemoryStore

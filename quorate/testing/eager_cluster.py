@@ -29,11 +29,11 @@ from ..application.attempts.exception_reports import text_of
 from ..application.durable.calls_from_sync_functions import in_thread
 from ..application.find_scheduler_in_app import FrameworkScheduler
 from ..clients import payloads, secret_reference
-from ..clients.batching import submit_all
 from ..clients.client import Client
 from ..clients.connection.url_paths import path_of
 from ..clients.durations import Duration, to_seconds
 from ..clients.response_types import FINISHED, EndedJob
+from ..clients.submission_batching import submit_all
 from ..clients.texts.secret_masking import Mask
 from ..clients.transport import Response, refuse
 from ..errors import BatchRefused, NonRetryable, QuorateError

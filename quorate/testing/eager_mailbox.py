@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Raw
 
 from cluster.api.jobs.child_job_submission import refused
-from cluster.api.jobs.mailbox_commands import mailbox_move
+from cluster.api.jobs.worker_mailbox_operations import mailbox_move
 from cluster.machine.durable.step_journal import MailboxMove
 from cluster.machine.effects import new_effects
 from cluster.machine.mailboxes import delivery

@@ -23,7 +23,7 @@ from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
 from ..executors.async_function import AsyncFunction
 from ..wire.parsing.trace_context_in_payload import split_origin
-from .attempt_outcomes import OutcomeReporter
+from .attempt_result_reporting import OutcomeReporter
 from .durable_context_backend import FunctionPort
 from .frame_decoding import Key
 from .large_output_store import ASKED_BYTES_MIN, bounded

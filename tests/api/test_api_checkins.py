@@ -9,7 +9,7 @@ from api_fakes import Api
 
 from cluster.actors.alerts.evaluator import defer_unreported_checkins
 from cluster.machine.checkins import Checkin, Checkins
-from cluster.machine.time.timestamp_shift import Shift
+from cluster.machine.time.correct_one_timestamp import Shift
 from cluster.schedule_timing_types import Plan
 
 HOUR_MS = 3_600_000

@@ -12,9 +12,9 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster.backup import BackupError
 from cluster.backup.__main__ import main
-from cluster.backup.folder_ownership import MARK
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.object_store import Copies, Store
+from cluster.backup.one_incarnation_per_folder import MARK
 
 
 class Buckets(MemoryFileSystem):  # type: ignore[misc]

@@ -18,10 +18,10 @@ from cluster.backup import BackupError
 from cluster.backup import object_store as store_module
 from cluster.backup.__main__ import main
 from cluster.backup.atomic_files import part_name, replace_file
-from cluster.backup.folder_ownership import MARK
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import KeptLog, read_entries
 from cluster.backup.object_store import Copies, Store, fetched, fetched_log
+from cluster.backup.one_incarnation_per_folder import MARK
 
 ADDRESS = "memory://bucket/c1"
 

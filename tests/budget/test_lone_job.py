@@ -27,7 +27,7 @@ SUBMITTED = 20
 CLIENT = (
     *(
         "quorate/clients/client",
-        "quorate/clients/batching",
+        "quorate/clients/submission_batching",
         "quorate/clients/transport",
         "quorate/clients/connection",
     ),

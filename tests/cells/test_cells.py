@@ -23,7 +23,7 @@ from cluster.api.errors import REJECTED
 from cluster.cells import directory_replication
 from cluster.machine import cells as tables
 from cluster.machine import views
-from cluster.machine.access.sign_ons import SetSignOn, SignOn
+from cluster.machine.access.trusted_sso_issuers import SetSignOn, SignOn
 from cluster.machine.cells import CopyDirectory, Placement, first_id
 from quorate import Client, Scheduler, Worker
 from quorate.cli.command_line import run

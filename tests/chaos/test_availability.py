@@ -17,7 +17,7 @@ from chaos.live.availability.page import BEGIN, END, circumstances, fill, plot, 
 from chaos.live.clients.asking import Answer, Asker, Unknown
 from chaos.live.clients.told import Submission, Told, Window
 from chaos.live.judge.totals import outcome, silence_ms
-from quorate.contrib.drill.attempt_journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 
 @pytest.mark.parametrize(

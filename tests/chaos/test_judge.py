@@ -14,8 +14,8 @@ from chaos.live.judge.evidence import answerable, is_decided, waiting
 from chaos.live.judge.history import History, Omission, Recurrence
 from chaos.live.judge.promises import PROMISES
 from chaos.live.judge.story import tell
-from quorate.contrib.drill import attempt_journal as journal
-from quorate.contrib.drill.attempt_journal import Run
+from quorate.contrib.drill import worker_attempt_log as journal
+from quorate.contrib.drill.worker_attempt_log import Run
 
 NAMES = ("n1", "n2", "n3")
 ASKED, LATER = Window(9_000, 1, 9_010, 9), Window(10_500, 9, 10_510, 20)

@@ -9,7 +9,7 @@ import pytest
 
 from chaos.live.outbox import plan
 from chaos.live.outbox.judge import Evidence, differences, summary
-from quorate.contrib.drill.attempt_journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 SEED, WRITTEN_MS = 3, 1_800_000_000_000
 AT = "2027-01-15T08:00:02+00:00"  # two seconds later

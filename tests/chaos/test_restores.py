@@ -11,7 +11,7 @@ from chaos.live.clients.told import Act, Cut, Ending, Submission, Told, Version,
 from chaos.live.judge.promises import Life
 from chaos.live.judge.seen import Seen, SeenJob
 from chaos.live.restores.rules import RULES, Base, Scene, alike, apart, judge
-from quorate.contrib.drill.attempt_journal import Run
+from quorate.contrib.drill.worker_attempt_log import Run
 
 CUT = Cut(index=100, now=10_000)
 BEFORE = Window(5_000, 40, 5_010, 45)

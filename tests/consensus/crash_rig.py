@@ -18,7 +18,7 @@ from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, settle
 from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.consensus.members.identity import new_identity
+from cluster.consensus.members.data_folder_identity import new_identity
 from cluster.consensus.members.member_list import first_members
 from cluster.consensus.network.message_format import SnapshotChunk
 from cluster.consensus.safety_guards import Guards

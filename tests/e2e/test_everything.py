@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
-from cluster.api.jobs.peer_lookup import ASKED_BY
+from cluster.api.jobs.finished_job_peer_lookup import ASKED_BY
 from cluster.backup import open_bundle
 from cluster.backup.job_history_backup import read_history
 from quorate import Client, JobRequest, Scheduler, Worker

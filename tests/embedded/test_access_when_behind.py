@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 from test_regions import Site, audited, until
 
-from cluster.api.access import unapplied_keys
+from cluster.api.access import api_keys_from_unapplied_log
 from cluster.api.http import consistency
 from cluster.consensus.log.durable_position_file import FILE as MARK
 from cluster.consensus.read_only_views import connected_peers, has_leader_contact
@@ -55,7 +55,7 @@ async def site(
     monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
     monkeypatch.setattr(failover, "RECENT_CONTACT_MS", 200)
     monkeypatch.setattr(failover, "DOUBT_S", 60.0)
-    monkeypatch.setattr(unapplied_keys, "ASK_SECONDS", 60.0)
+    monkeypatch.setattr(api_keys_from_unapplied_log, "ASK_SECONDS", 60.0)
     made = Site(tmp_path, capfd)
     yield made
     await made.client.close()
@@ -97,7 +97,7 @@ async def restart_without_commit_index(site: Site, node: Node, **settings: Any) 
 async def test_a_restarted_standby_uses_the_keys_in_the_unapplied_part_of_its_log(
     site: Site, monkeypatch: pytest.MonkeyPatch, inline_bytes: int
 ) -> None:
-    monkeypatch.setattr(unapplied_keys, "INLINE_BYTES_MAX", inline_bytes)
+    monkeypatch.setattr(api_keys_from_unapplied_log, "INLINE_BYTES_MAX", inline_bytes)
     primary, standby = await site.start("eu"), await site.start("us")
     admin, access = await init(site), site.client.access
     viewer, revoked, rotated = [await access.create(name, "viewer") for name in "abc"]
@@ -190,7 +190,7 @@ async def test_a_member_that_missed_the_keys_learns_of_them_from_another(
 async def test_a_node_that_receives_no_entries_asks_the_leader(
     site: Site, monkeypatch: pytest.MonkeyPatch, has_keys: bool
 ) -> None:
-    monkeypatch.setattr(unapplied_keys, "ANSWERS_KEPT_SECONDS", -1)
+    monkeypatch.setattr(api_keys_from_unapplied_log, "ANSWERS_KEPT_SECONDS", -1)
     primary, standby = await site.start("eu"), await site.start("us")
     acceptor = standby.raft.consensus._core.acceptor
     monkeypatch.setattr(acceptor, "space", FullDisk())
@@ -204,7 +204,7 @@ async def test_a_node_that_receives_no_entries_asks_the_leader(
 async def test_a_failover_reports_the_refusal_of_the_only_node_of_the_region(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(unapplied_keys, "ANSWERS_KEPT_SECONDS", -1)
+    monkeypatch.setattr(api_keys_from_unapplied_log, "ANSWERS_KEPT_SECONDS", -1)
     monkeypatch.setattr(consistency, "CONFIRM_MS", 1)
     primary, standby = await site.start("eu"), await site.start("us")
     monkeypatch.setattr(standby.raft.consensus._core.acceptor, "space", FullDisk())

@@ -33,8 +33,8 @@ from cluster.machine.access import api_keys as access
 from cluster.machine.access.api_keys import Key, Role
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.secrets import BindSecret, SetSecret
-from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
+from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.alerts.channels import Channel, NoteDelivery, SetChannel
 from cluster.machine.alerts.table import (
     AcknowledgeIncident,

@@ -14,8 +14,8 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.access import api_keys
 from cluster.machine.access.api_keys import KEPT_EXPIRED_MS, Key, Role
 from cluster.machine.access.secrets import SetSecret
-from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn
 from cluster.machine.access.tenants import DropTenant, SetQuotas, Tenant
+from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.command_results import DONE, Rejected

@@ -11,9 +11,9 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.api_keys import AddKey, Key
-from cluster.machine.audit import tenant_retention as shares
+from cluster.machine.audit import older_entries_per_tenant as shares
 from cluster.machine.audit import trail
-from cluster.machine.audit.tenant_retention import AuditShares, tenant_in
+from cluster.machine.audit.older_entries_per_tenant import AuditShares, tenant_in
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.command_results import DONE, PerJob, Rejected
 from cluster.machine.feature_level_support import BILLS, HOLDS, RELAYS, SHARING

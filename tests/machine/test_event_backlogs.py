@@ -14,8 +14,8 @@ from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Close, Wait
+from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.feature_level_support import BILLS, ISOLATION
 from cluster.machine.published_events import PublishEvent, SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from machine_replicas import book, dump
 
-from cluster.backup.restored_state_cleanup import detach
+from cluster.backup.detach_restored_state import detach
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import (

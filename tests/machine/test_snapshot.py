@@ -18,7 +18,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
-from cluster.machine.audit.tenant_retention import AuditShares
+from cluster.machine.audit.older_entries_per_tenant import AuditShares
 from cluster.machine.audit.trail import Entry
 from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
 from cluster.machine.commands import encode_batch

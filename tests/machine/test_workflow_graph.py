@@ -31,7 +31,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     Wait,
 )
-from cluster.machine.workflows.graph import Graph
+from cluster.machine.workflows.dag_index import Graph
 from cluster.machine.workflows.step_readiness import Verdict
 from cluster.machine.workflows.table import Workflow
 from tests import nightly

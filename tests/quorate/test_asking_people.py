@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import pytest
 
-from cluster.actors.alerts import question_reminders as asking
+from cluster.actors.alerts import question_notifier as asking
 from quorate import Context, JobFailed, Scheduler, Worker
 from quorate.cli.command_line import run
 from quorate.errors import Conflict, NotFound, ValidationError

@@ -10,8 +10,8 @@ import pytest
 from fake_cluster import FakeCluster
 
 from quorate import Client, ClientClosed, OutcomeUnknown, Unavailable
-from quorate.clients.batching import Submitter
-from quorate.clients.connection.per_loop_storage import PerLoop
+from quorate.clients.connection.event_loop_local import PerLoop
+from quorate.clients.submission_batching import Submitter
 from quorate.clients.transport import Response, Transport, _Failure
 from quorate.clients.wait_for_many import BLOCKING_MAX
 from quorate.testing.simulation.virtual_time_loop import run_virtual

@@ -21,7 +21,7 @@ from quorate import (
     Worker,
 )
 from quorate.application import context
-from quorate.clients import deadlock_detection as endless
+from quorate.clients import wait_reports_for_deadlocks as endless
 from quorate.clients.resources.workflows import Run
 from quorate.clients.transport import Transport
 from quorate.testing import ContextStub, local_node
@@ -30,7 +30,7 @@ from quorate.wire.workers import WaitsRequest
 
 @pytest.fixture
 async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
-    monkeypatch.setattr("quorate.clients.deadlock_detection.FIRST_SECONDS", 0.05)
+    monkeypatch.setattr("quorate.clients.wait_reports_for_deadlocks.FIRST_SECONDS", 0.05)
     async with local_node() as url:
         scheduler = Scheduler(url, retry_seconds=10)
         yield scheduler

@@ -15,13 +15,13 @@ from quorate import Client, Unavailable
 from quorate.cli import main
 from quorate.contrib.drill import failover
 from quorate.contrib.drill import kill_and_restart_leader as command
-from quorate.contrib.drill.attempt_journal import Run
 from quorate.contrib.drill.background_load import longest_gap
 from quorate.contrib.drill.drill_context import DrillContext, Options
 from quorate.contrib.drill.failover import Failover, check_majority
 from quorate.contrib.drill.kill_and_restart_leader import Command, parse
 from quorate.contrib.drill.report import Report
 from quorate.contrib.drill.step import DrillError
+from quorate.contrib.drill.worker_attempt_log import Run
 from quorate.contrib.drill.worker_pool import WorkerPool
 
 

@@ -14,7 +14,6 @@ from quorate.contrib.drill import criteria, shared_restore_steps
 from quorate.contrib.drill import job_comparison as compare
 from quorate.contrib.drill.background_load import longest_gap
 from quorate.contrib.drill.criteria import Criterion
-from quorate.contrib.drill.drill_job_helpers import Counts
 from quorate.contrib.drill.report import (
     ABORTED,
     FAIL,
@@ -27,6 +26,7 @@ from quorate.contrib.drill.report import (
 )
 from quorate.contrib.drill.restored_cluster import freeze, newest_backup
 from quorate.contrib.drill.step import DrillError
+from quorate.contrib.drill.submit_and_sample_jobs import Counts
 
 
 def job(status: str = "pending", **fields: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from quorate import BatchRefused, Client, Handle, PayloadTooLarge, Unavailable, ValidationError
-from quorate.clients import batching
+from quorate.clients import submission_batching
 from quorate.clients.job_request_builder import job_request
 from quorate.clients.transport import Response
 from quorate.testing import local_node
@@ -64,7 +64,7 @@ async def test_what_waits_for_an_unknown_job_hurts_nobody_else() -> None:
 async def test_who_submits_more_than_a_request_holds_hears_which_were_accepted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(batching, "BATCH_JOBS_MAX", 2)
+    monkeypatch.setattr(submission_batching, "BATCH_JOBS_MAX", 2)
     async with local_node() as url, Client(url, retry_seconds=5) as client:
         ask, asked = client.transport.request, list[bytes]()
 

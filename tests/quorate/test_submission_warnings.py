@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.clients.batching import post_batch
+from quorate.clients.submission_batching import post_batch
 from quorate.clients.transport import Response
 
 

@@ -6,7 +6,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.evaluator import AlertWatch
 from cluster.actors.alerts.notification_sender import MAIL_SECONDS, Sender
 from cluster.actors.alerts.notification_worker import Notifier
-from cluster.actors.alerts.question_reminders import QuestionNotifier
+from cluster.actors.alerts.question_notifier import QuestionNotifier
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer

@@ -14,13 +14,13 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.dispatch.assignment_delivery import RETRY_S, Delivery
+from cluster.actors.dispatch.available_worker_index import Share
 from cluster.actors.dispatch.divide_jobs_among_workers import LIMITED_AT_ONCE, share_out
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.poison_job_quarantine import Quarantine
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.sticky_routing import Affinity
-from cluster.actors.dispatch.worker_capacity import Share
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers.registry import WorkerRegistry

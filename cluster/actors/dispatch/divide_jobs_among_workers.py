@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
 
+from cluster.actors.dispatch.available_worker_index import Capacity, Pool, Recipient, Share
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.spot_worker_rebalancing import PreemptibleRebalancer
-from cluster.actors.dispatch.worker_capacity import Capacity, Pool, Recipient, Share
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs.storage.waiting_job_ranges import TOGETHER_MIN
 from cluster.machine.tables import Job

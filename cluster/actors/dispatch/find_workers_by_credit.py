@@ -20,8 +20,8 @@ from cluster.actors.dispatch.queues.lane_heaps import (
 )
 
 if TYPE_CHECKING:
+    from cluster.actors.dispatch.available_worker_index import Pool
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-    from cluster.actors.dispatch.worker_capacity import Pool
 
 MANY = 32  # Up to this many pools are scanned directly.
 LANES_KNOWN_MAX = 10_000  # Bounds the cache, because users choose queue and task names.

@@ -10,15 +10,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from cluster.actors.dispatch.available_worker_index import Recipient
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.dispatch.worker_capacity import Recipient
 from cluster.actors.proposals.proposer import Part, Proposer
 from cluster.actors.services_for_api import OutcomeUnknown
 from cluster.actors.workers.completion_merging import Report
+from cluster.actors.workers.find_stopping_attempts import cancelled_since
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
-from cluster.actors.workers.stopping_attempts import cancelled_since
 from cluster.machine.command_results import AssignedIds, Result
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
 from cluster.machine.feature_level_support import COMMAND_LEVELS

@@ -19,6 +19,7 @@ from typing import Any
 
 from sortedcontainers import SortedList
 
+from cluster.actors.dispatch.available_worker_index import Pool, Share
 from cluster.actors.dispatch.large_job_reservations import ReservedWorkers
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
@@ -32,7 +33,6 @@ from cluster.actors.dispatch.queues.lane_heaps import (
 from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.sticky_routing import sticky_value
-from cluster.actors.dispatch.worker_capacity import Pool, Share
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.tables import Job, Tables

@@ -16,9 +16,9 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from cluster.actors.dispatch.available_worker_index import Share
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.dispatch.worker_capacity import Share
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle

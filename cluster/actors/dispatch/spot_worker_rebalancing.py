@@ -24,7 +24,7 @@ from cluster.policy.dispatch.spot_worker_preference import (
 from quorate.wire.parsing.prices import PREEMPTIBLE
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.worker_capacity import Capacity
+    from cluster.actors.dispatch.available_worker_index import Capacity
     from cluster.actors.workers.session import Session
     from cluster.machine.state import State
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from cluster.actors.dispatch.available_worker_index import Share
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.dispatch.worker_capacity import Share
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.state import State

@@ -20,18 +20,18 @@ from typing import Any, NamedTuple, Self
 from cluster.actors.actor import Actor
 from cluster.actors.daemon_threads import apart
 from cluster.backup import BackupError
-from cluster.backup.folder_ownership import (
+from cluster.backup.history_coverage import IndexRanges
+from cluster.backup.layout_and_retention import BackupFolder
+from cluster.backup.log_archive import KeptLog, last_kept
+from cluster.backup.node_interface import Source
+from cluster.backup.object_store import Copies, Store, reason
+from cluster.backup.one_incarnation_per_folder import (
     FolderOwner,
     MarkedFolder,
     decode_owner,
     encode_owner,
     refusal,
 )
-from cluster.backup.history_coverage import IndexRanges
-from cluster.backup.layout_and_retention import BackupFolder
-from cluster.backup.log_archive import KeptLog, last_kept
-from cluster.backup.node_interface import Source
-from cluster.backup.object_store import Copies, Store, reason
 from cluster.backup.take_backup import take, write_file
 from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
@@ -503,8 +503,8 @@ class _Found(NamedTuple):
 
 class Claim:
     """Checks that one backup destination belongs to this cluster (see
-    `cluster.backup.folder_ownership`). Write or delete there only right after `verify` has returned
-    True.
+    `cluster.backup.one_incarnation_per_folder`). Write or delete there only right after `verify`
+    has returned True.
 
     The destination's contents are compared with the entries that this node has applied. The node
     may be lagging, so before it refuses a destination, it catches up as for a linearizable read.

@@ -25,7 +25,7 @@ from cluster.machine.commands import ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import RELEASES, Calendars, Occurrence, TimingError, search
-from cluster.policy.timing.replan_detection import Basis, Change
+from cluster.policy.timing.tzdata_and_calendar_versions import Basis, Change
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.replanner")

@@ -19,9 +19,9 @@ from cluster.clock import Clock
 from cluster.machine.command_results import DONE
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.feature_level_support import REPAIRS
-from cluster.machine.time.forward_jumps import across
+from cluster.machine.time.correct_one_timestamp import Shift
+from cluster.machine.time.forward_jump_records import across
 from cluster.machine.time.state_timestamp_correction import judge
-from cluster.machine.time.timestamp_shift import Shift
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.resources.clock")

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.worker_capacity import Capacity
+from cluster.actors.dispatch.available_worker_index import Capacity
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.proposals.proposer import FutureCaller, Proposer
 from cluster.actors.services_for_api import (
@@ -27,10 +27,10 @@ from cluster.actors.services_for_api import (
     Sink,
 )
 from cluster.actors.workers.completion_merging import Completions, Report
+from cluster.actors.workers.find_stopping_attempts import asked_to_stop, held_by
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.retry_decisions import FailurePolicy
 from cluster.actors.workers.session import NO_USAGE, Session, Usage
-from cluster.actors.workers.stopping_attempts import asked_to_stop, held_by
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.machine.command_results import Registered, Rejected, Result, Settled

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from cluster.actors.services_for_api import Sink
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.worker_capacity import Pool
+    from cluster.actors.dispatch.available_worker_index import Pool
 
 Usage = tuple[float | None, int | None]  # CPU cores and bytes of memory; None is unknown.
 NO_USAGE: Usage = (None, None)

@@ -2,7 +2,7 @@
 
 The leader checks forwarded requests again. Once a revocation has been acknowledged, the revoked key
 therefore cannot write through any node. For requests that a node answers by itself while its state
-may be out of date, see `unapplied_keys`.
+may be out of date, see `api_keys_from_unapplied_log`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from aiohttp.typedefs import Handler
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
+from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_changed
 from cluster.api.access.expired_key_disconnect import close_when_key_ends, is_long_lived
 from cluster.api.access.payload_redaction import without_payloads
 from cluster.api.access.principals import (
@@ -33,7 +34,6 @@ from cluster.api.access.queue_scope import require_schedule
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.role_permissions import Need
 from cluster.api.access.tenant_name_prefixes import own
-from cluster.api.access.unapplied_keys import UnappliedKeys, keys_changed
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import confirm

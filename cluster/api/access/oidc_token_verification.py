@@ -17,7 +17,7 @@ from urllib.parse import quote_plus, urlencode, urlsplit
 import msgspec
 
 from cluster.api.errors import ProblemError
-from cluster.machine.access.sign_ons import Grant, SignOn
+from cluster.machine.access.trusted_sso_issuers import Grant, SignOn
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 
 ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]

@@ -33,7 +33,7 @@ from cluster.api.jobs.request_to_job_groups import ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.access import views
 from cluster.machine.access.api_keys import AddKey, Key
-from cluster.machine.access.sign_ons import Grant, SetSignOn, SignOn, SignOnName
+from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn, SignOnName
 from cluster.machine.command_results import Rejected
 from quorate.wire import sign_on as wire
 from quorate.wire.api_keys import FurtherKey, LoginRequest

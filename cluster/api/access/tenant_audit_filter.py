@@ -24,7 +24,7 @@ from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import Keys
-from cluster.machine.audit.tenant_retention import tenant_in
+from cluster.machine.audit.older_entries_per_tenant import tenant_in
 from cluster.machine.audit.trail import NULL, Entry
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State

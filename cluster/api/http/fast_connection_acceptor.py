@@ -45,7 +45,6 @@ from cluster.api.http.minimal_http import answer as plain
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.http.tls import ServerCertificate
 from cluster.api.jobs.admission import problem_with
-from cluster.api.jobs.cached_plans import Plans
 from cluster.api.jobs.declared_task_defaults import has_declarations
 from cluster.api.jobs.fast_submission import (
     FastSubmission,
@@ -53,9 +52,10 @@ from cluster.api.jobs.fast_submission import (
     read_fast_submission,
     submit_fast,
 )
+from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.lookup_and_listing import answer_of, plain_answer
 from cluster.api.jobs.many.batch_submission import accepted
-from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
+from cluster.api.jobs.validated_options_cache import Plans
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected, Submitted

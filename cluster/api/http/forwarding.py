@@ -31,7 +31,11 @@ from cluster.api.http.client_disconnect import ClientLeftError, while_connected
 from cluster.api.http.consistency import LEVELS, confirm
 from cluster.api.http.tls import peer_context
 from cluster.api.http.worker_websocket_relay import ASKED, relay
-from cluster.api.jobs.peer_lookup import SAFE_METHODS, NotInLocalHistoryError, answer_from_peers
+from cluster.api.jobs.finished_job_peer_lookup import (
+    SAFE_METHODS,
+    NotInLocalHistoryError,
+    answer_from_peers,
+)
 from cluster.history import HistoryError
 
 LEADER_WAIT_SECONDS = 1.0

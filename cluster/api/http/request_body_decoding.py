@@ -30,9 +30,9 @@ from cluster.api.http.validation_hints import (
 from cluster.api.msgpack_to_json import CHUNK_BYTES, to_json
 from cluster.clock import Clock
 from cluster.machine.base.yielding_generators import Steps, at_once
+from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from quorate.wire.parsing.text_encodings import decode_text
-from quorate.wire.parsing.unpaired_surrogates import HALF_CHARACTER, find_half
 
 T = TypeVar("T")
 

@@ -24,10 +24,10 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs import questions
 from cluster.api.jobs.child_job_submission import as_job, call_again, call_of, refused
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
-from cluster.api.jobs.mailbox_commands import MAILBOX_KINDS, mailbox_move
 from cluster.api.jobs.request_to_job_groups import ms, payload_of
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import function_of, records_before_step
+from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_move
 from cluster.api.jobs.write_route_helpers import NO_ROOM, propose
 from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.command_results import PerJob, Rejected

@@ -23,6 +23,10 @@ from cluster.api.job_rendering import output_json, timeline
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import extras_of, extras_of_clone, search_of
+from cluster.api.jobs.finished_job_peer_lookup import (
+    AppliedButNotLocalError,
+    NotInLocalHistoryError,
+)
 from cluster.api.jobs.keys_and_worker_requirements import asked_release
 from cluster.api.jobs.lookup_and_listing import (
     answer,
@@ -37,7 +41,6 @@ from cluster.api.jobs.lookup_and_listing import (
     require_seen,
 )
 from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.peer_lookup import AppliedButNotLocalError, NotInLocalHistoryError
 from cluster.api.jobs.request_to_job_groups import (
     check_payload,
     group_alone,

@@ -25,7 +25,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import job_answer
 from cluster.api.jobs.description_and_metadata import search_of
-from cluster.api.jobs.peer_lookup import NotInLocalHistoryError
+from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.history import FinishedJob
 from cluster.history.job_rows_to_records import read_needs, spent_of
 from cluster.machine import views

@@ -47,7 +47,7 @@ from cluster.machine.commands import (
 from cluster.machine.jobs.links.commands import Callback, DatedGroup, Dependency, LinkedGroup
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
-from cluster.machine.time.timestamp_shift import unnamed
+from cluster.machine.time.correct_one_timestamp import unnamed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, given

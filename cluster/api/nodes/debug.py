@@ -23,7 +23,7 @@ from cluster.api.nodes.readiness import checks_of
 from cluster.settings import Settings
 from cluster.vitals.stack_dumps import task_stacks, thread_stacks
 from quorate.wire.health import DebugAnswer, DebugFile
-from quorate.wire.package_versions import release_of
+from quorate.wire.installed_package_version import release_of
 
 routes = Routes("health")
 

@@ -17,8 +17,8 @@ from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.lookup_and_listing import find_job
-from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.write_route_helpers import (
     BULK_TIMEOUT_S,
     IN_BULK_PER_S,

@@ -37,10 +37,10 @@ from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerun_and_mark_steps
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
 from cluster.machine.workflows.compensation import results_tag
-from cluster.machine.workflows.failure_handling import BAD
-from cluster.machine.workflows.graph import Graph
+from cluster.machine.workflows.dag_index import Graph
 from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
+from cluster.machine.workflows.which_failures_are_handled import BAD
 from quorate.wire import workflows as wire
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from quorate.wire.schedules import RerunDatesRequest

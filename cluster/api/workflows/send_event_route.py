@@ -30,7 +30,7 @@ from cluster.machine import published_events
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.event_backlogs import Backlogs
+from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.workflows.event_delivery import answered_before, has_room

@@ -23,7 +23,7 @@ from cluster.api.jobs.request_to_job_groups import (
     ms,
     spec_of,
 )
-from cluster.api.workflows.nested import FlattenedStep, Substitute, lay_out
+from cluster.api.workflows.flatten_nested_workflows import FlattenedStep, Substitute, lay_out
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_of

@@ -1,7 +1,8 @@
 """Locks and validates a node's data folder.
 
 Only one process can use a folder at a time, and a folder belongs to one node permanently. Another
-node's folder is rejected without changes. `members/identity.py` defines the identity file.
+node's folder is rejected without changes. `members/data_folder_identity.py` defines the identity
+file.
 """
 
 from __future__ import annotations
@@ -13,7 +14,11 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.consensus.members.identity import Identity, decode_identity, encode_identity
+from cluster.consensus.members.data_folder_identity import (
+    Identity,
+    decode_identity,
+    encode_identity,
+)
 from cluster.consensus.members.regions_and_generations import Founding
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.snapshots.file import SnapshotFile

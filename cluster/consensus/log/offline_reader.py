@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from cluster.consensus.members.identity import decode_identity
+from cluster.consensus.members.data_folder_identity import decode_identity
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.replication.applier import COMMAND
 from cluster.consensus.snapshots.file import SnapshotFile, read_copy

@@ -20,7 +20,7 @@ from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, settle
 from cluster.consensus.log.segments import SegmentFiles
-from cluster.consensus.members.identity import cluster_id_of, cluster_key, new_identity
+from cluster.consensus.members.data_folder_identity import cluster_id_of, cluster_key, new_identity
 from cluster.consensus.members.member_list import MemberList, first_members
 from cluster.consensus.members.regions_and_generations import Founding, Layout, generation_of
 from cluster.consensus.network.listener import split_address

@@ -12,8 +12,8 @@ from cluster.history import schedule_runs
 from cluster.history.chunks import (
     chunk_codec,
     metadata_search_index,
-    recent_chunks,
     search_skip_hashes,
+    written_chunk_cache,
 )
 from cluster.history.chunks.chunk_codec import Chunk, Values
 from cluster.history.job_rows_to_records import FinishedBatch
@@ -48,7 +48,7 @@ class Inserts:
             self.ended(ended, middle, stop)
             return
         self._insert(values, *chunk_codec.compressed(encoded))
-        if (found := recent_chunks.of_sums(packed, stop - start)) is not None:
+        if (found := written_chunk_cache.of_sums(packed, stop - start)) is not None:
             self.fresh[self._chunk_last] = found
 
     def chunk(self, rows: Chunk, form: int, blob: bytes) -> None:

@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from cluster.history import corrupt_chunks, schedule_runs, step_journals
+from cluster.history import corrupt_chunk_quarantine, schedule_runs, step_journals
 from cluster.history.chunks import chunk_codec, merging
 from cluster.history.chunks.chunk_codec import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
@@ -77,7 +77,7 @@ class Exchange:
         self._writer = writer
         self._missing = lacks
         self._on_gap = on_gap
-        self._unrepaired = corrupt_chunks.DamageLog()
+        self._unrepaired = corrupt_chunk_quarantine.DamageLog()
         self._store: Store | None = None
         self.readers: Sequence[Store] = ()  # all other connections to the file
         self._renewing: asyncio.Task[bool] | None = None
@@ -187,7 +187,7 @@ class Exchange:
         pending = self._missing.pending()
 
         def take_out(store: Store) -> list[Gap]:
-            corrupt_chunks.take_out(store.db, self._path, chunk_id)
+            corrupt_chunk_quarantine.take_out(store.db, self._path, chunk_id)
             return gaps.read(store.db)
 
         self._missing.learn(await self._change(take_out), pending)

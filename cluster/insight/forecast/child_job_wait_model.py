@@ -23,7 +23,7 @@ from cluster.insight.forecast.child_job_order_inference import (
     source_of,
 )
 from cluster.insight.forecast.dependency_graph import PARTS_MAX, Parts, TrackedRun
-from cluster.insight.forecast.exclusions import LeftOut, leaves_out
+from cluster.insight.forecast.excluded_queues_and_tasks import LeftOut, leaves_out
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.insight.forecast.model import Part
 from cluster.machine.jobs import lifecycle

@@ -36,7 +36,7 @@ from cluster.history.record_types import Query
 from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces, live_runs, read_traces
-from cluster.insight.forecast.exclusions import UnknownNameError, require_known
+from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError, require_known
 from cluster.insight.forecast.historical_job_statistics import DAYS, RunStatistics
 from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, run_forecast
 from cluster.insight.forecast.simulation_input import build_input

@@ -23,7 +23,7 @@ from cluster.schedule_timing_types import Ms
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 KEYS_MAX, KEYS_SHARE = 10_000, 100
 KEPT_EXPIRED_MS = 30 * 86_400_000  # so that an error can say that the key has expired

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 ENTRIES_MAX = 10_000  # Older entries are evicted. Export the trail to keep more.
 LABEL_CHARACTERS_MAX = 200

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from cluster.machine.command_results import Result
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 C = TypeVar("C")
 K = TypeVar("K")

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.durable.step_journal import Wait
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
 
 # Watcher kinds. CALLS fires when a called job ends. CALLERS fires when a caller ends, and cancels
 # its open calls. UNDOS fires once the caller's attempt has really stopped, and undoes its completed

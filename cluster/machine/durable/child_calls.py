@@ -40,7 +40,7 @@ from cluster.machine.jobs.links.dependencies_and_callbacks import (
     create_callbacks,
     submit_linked,
 )
-from cluster.machine.jobs.links.job_end_watchers import (
+from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     IMMEDIATE_WATCHER_KINDS,
     Watcher,
     on_end,

@@ -24,15 +24,15 @@ from msgspec.structs import replace
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import Rejected
-from cluster.machine.durable.event_backlogs import (
+from cluster.machine.durable.step_journal import ROW_BYTES, Function, Wait
+from cluster.machine.durable.table import PastEvent, PastEvents
+from cluster.machine.durable.unconsumed_event_backlogs import (
     PREFIX,
     READERS_PRUNED_FROM,
     AskedTopics,
     Backlog,
     Backlogs,
 )
-from cluster.machine.durable.step_journal import ROW_BYTES, Function, Wait
-from cluster.machine.durable.table import PastEvent, PastEvents
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.schedule_timing_types import key_bucket

@@ -26,7 +26,7 @@ from cluster.schedule_timing_types import Count, Id, Ms
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 ROW_BYTES = 1_000  # overhead of a question, in addition to its texts
 ENDED_MAX = 10_000  # ended questions that are kept

@@ -9,9 +9,9 @@ from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
-from cluster.machine.durable.event_backlogs import AskedTopics, Backlogs
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.durable.table import Functions, PastEvents
+from cluster.machine.durable.unconsumed_event_backlogs import AskedTopics, Backlogs
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

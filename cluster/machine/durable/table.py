@@ -30,7 +30,7 @@ from cluster.machine.durable.step_journal import (
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import Job
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 # Below feature level 12, BYTES_MAX limits all records. From then on it limits the part that is in
 # the memory of every node, and large values, which are on disk, have a limit of their own.

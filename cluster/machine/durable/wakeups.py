@@ -5,9 +5,9 @@ from __future__ import annotations
 from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.event_backlogs import Backlogs
 from cluster.machine.durable.step_journal import HEARD, Function, Record, Wait
 from cluster.machine.durable.table import PREFIX, Functions, PastEvent, PastEvents
+from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import due_now

@@ -14,7 +14,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import NONE_REFUSED, PerJob, Rejected, Result, Settled
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.jobs import cost_accounting, lifecycle, lock_handover
+from cluster.machine.jobs import lifecycle, lock_handover, per_job_cost_totals
 from cluster.machine.jobs.assignment_limit_checks import admission
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
 from cluster.machine.jobs.ending.side_data_for_history import finder, take_notes
@@ -244,7 +244,7 @@ def _complete(
     shared = groupby([(job.kind, job.timer) for job in done])
     runs = [(kind, timer, len(list(run))) for (kind, timer), run in shared]
     if workers.rates or tables.spending:
-        cost_accounting.complete(tables, finished, len(done))
+        per_job_cost_totals.complete(tables, finished, len(done))
     _record_completions(state, done, {job.id for job in done}, runs, effects)
     return refused
 

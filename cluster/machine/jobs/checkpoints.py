@@ -22,7 +22,7 @@ from cluster.machine.jobs import lifecycle
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 STORED_BYTES_MAX = 24 * 1024  # leaves room for encryption
 TOTAL_BYTES_MAX = 256 << 20  # every node keeps them in memory; further ones are refused

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 AT_ONCE = 1_000  # jobs that get their notes between yields
 PORTION = 1_000  # notes that are searched between yields

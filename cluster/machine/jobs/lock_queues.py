@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 Lane = tuple[str, str, int]  # queue, task, priority
 NO_LANE: Lane = ("", "", 0)

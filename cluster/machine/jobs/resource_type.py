@@ -34,7 +34,6 @@ from cluster.machine.jobs.commands import (
     PostponeJobs,
     ReleaseJobs,
 )
-from cluster.machine.jobs.cost_accounting import Spending
 from cluster.machine.jobs.dead_letters.table import (
     DeadLetters,
     PurgeDead,
@@ -48,6 +47,7 @@ from cluster.machine.jobs.keys.outbox_deduplication import Relays, forget_relays
 from cluster.machine.jobs.links.commands import AssignNext, SubmitDated, SubmitLinked
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import Turns
+from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs, SubmitMixed
 
 if TYPE_CHECKING:

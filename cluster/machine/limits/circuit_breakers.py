@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
     from cluster.machine.tables import Job, Tables
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 BREAKERS_MAX, BREAKERS_SHARE = 100_000, 1_000
 PROBE_MS = 30_000  # the default pause between probes

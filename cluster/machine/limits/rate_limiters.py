@@ -30,7 +30,7 @@ from cluster.machine.limits.table import (
 from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 LATE_NS = 100 * MS_NS  # or one interval; a start that is later than this is not caught up
 

@@ -5,7 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.job_end_watchers import IMMEDIATE_WATCHER_KINDS, Watcher, on_end
+from cluster.machine.jobs.links.notify_dependents_of_job_end import (
+    IMMEDIATE_WATCHER_KINDS,
+    Watcher,
+    on_end,
+)
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.table import PREFIX, WATCHER, Mailbox
 

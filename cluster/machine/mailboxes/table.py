@@ -12,10 +12,10 @@ from sortedcontainers import SortedList
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.durable.step_journal import COMPLETED, Record
-from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
 
 if TYPE_CHECKING:
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 MAILBOX = "\x1e"  # marks a topic in `Wait.events`; never part of an event name
 WATCHER = "mailboxes"

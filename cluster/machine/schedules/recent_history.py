@@ -16,7 +16,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominals
-from cluster.machine.time.timestamp_shift import Shift
+from cluster.machine.time.correct_one_timestamp import Shift
 from cluster.schedule_timing_types import Missed
 
 EVENTS_MAX = 20

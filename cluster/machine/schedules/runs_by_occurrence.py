@@ -17,7 +17,7 @@ from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 # When the cluster has RECORDS_MAX records, a schedule with more than an equal share stops growing,
 # unless its tenant has at most RECORDS_SHARE records.

@@ -16,7 +16,7 @@ from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
 from cluster.machine.schedules.snapshot_format import ScheduleEntry
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Tables, Totals
-from cluster.machine.time.forward_jumps import Leap
+from cluster.machine.time.forward_jump_records import Leap
 
 FORMAT = 1
 _TABLES = Tables().standalone

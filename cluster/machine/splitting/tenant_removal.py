@@ -20,9 +20,9 @@ from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.checkins import Checkins
 from cluster.machine.commands import DeleteSchedule
-from cluster.machine.durable.event_backlogs import AskedTopics, Backlogs
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import PastEvents
+from cluster.machine.durable.unconsumed_event_backlogs import AskedTopics, Backlogs
 from cluster.machine.effects import new_effects
 from cluster.machine.event_rules import Rules
 from cluster.machine.hooks import Hooks

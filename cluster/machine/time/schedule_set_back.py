@@ -17,8 +17,8 @@ from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shi
 from cluster.machine.schedules.run_outcome_tracking import nominal_of
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominals
-from cluster.machine.time.forward_jumps import lived
-from cluster.machine.time.timestamp_shift import Shift, is_named
+from cluster.machine.time.correct_one_timestamp import Shift, is_named
+from cluster.machine.time.forward_jump_records import lived
 from cluster.schedule_timing_types import Plan, Trigger
 
 KEPT_MS = 31 * 86_400_000

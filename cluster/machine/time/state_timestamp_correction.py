@@ -22,7 +22,8 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQU
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, ScheduleRow
-from cluster.machine.time.forward_jumps import LEAP_MS, until, with_leap
+from cluster.machine.time.correct_one_timestamp import Shift, is_named, set_extra_back
+from cluster.machine.time.forward_jump_records import LEAP_MS, until, with_leap
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
     DEADLINE,
@@ -35,7 +36,6 @@ from cluster.machine.time.replicated_timers import (
     Timers,
 )
 from cluster.machine.time.schedule_set_back import set_schedule_back
-from cluster.machine.time.timestamp_shift import Shift, is_named, set_extra_back
 
 POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")

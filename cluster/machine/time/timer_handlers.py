@@ -10,8 +10,8 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.checkins import PREFIX as CHECKIN
 from cluster.machine.checkins import expected
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.event_backlogs import PREFIX as BACKLOG
 from cluster.machine.durable.table import PREFIX as PAST_EVENT
+from cluster.machine.durable.unconsumed_event_backlogs import PREFIX as BACKLOG
 from cluster.machine.durable.wakeups import forget_event
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle

@@ -17,15 +17,15 @@ from cluster.machine.durable.step_journal import BROKEN
 from cluster.machine.durable.steps_kept_on_retry import repeat
 from cluster.machine.effects import UNDONE, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.cost_accounting import with_spent
 from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.ending.outcome_json_for_dependents import status_in
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, release_unique
 from cluster.machine.jobs.links.tables import CALLBACKS
+from cluster.machine.jobs.per_job_cost_totals import with_spent
 from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.time.correct_one_timestamp import is_named, unnamed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
-from cluster.machine.time.timestamp_shift import is_named, unnamed
 from cluster.machine.undo.before_image import SKIPPED, due_again_ms
 from cluster.machine.undo.deleted_schedules import return_schedule
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from cluster.machine.jobs.links.tables import Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 KEPT_MS = 3_600_000
 BYTES_MAX = 64 << 20  # all pages; the tenant that uses the most loses pages first

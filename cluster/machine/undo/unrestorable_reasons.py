@@ -13,7 +13,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import can_hold_again
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
-from cluster.machine.time.timestamp_shift import is_named
+from cluster.machine.time.correct_one_timestamp import is_named
 from cluster.machine.undo.before_image import BeforeImage, mark
 from cluster.machine.undo.workflow_reattachment import can_rejoin, have_begun, undos_of
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from cluster.machine.jobs.links.job_end_watchers import Watcher, revived
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, revived
 from cluster.machine.jobs.links.priority_inheritance import PENDING
-from cluster.machine.workflows.failure_handling import would_begin_without
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.which_failures_are_handled import would_begin_without
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -25,7 +25,7 @@ from cluster.machine.workers.remembered_pools import PastPools
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 Offer = tuple[tuple[str, ...], tuple[str, ...]]
 LABEL_NAMES_MAX = 1_000  # indexed label names, which users choose freely

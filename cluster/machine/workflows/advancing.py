@@ -15,7 +15,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     outcome_json,
 )
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_later, follow
-from cluster.machine.jobs.links.job_end_watchers import (
+from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     RETRY_VETOES,
     Watcher,
     on_end,
@@ -33,12 +33,6 @@ from cluster.machine.workflows.compensation import (
     tagged,
     undo_ended,
     undo_items,
-)
-from cluster.machine.workflows.failure_handling import (
-    NOT_NEEDED,
-    failures,
-    has_begun_without,
-    is_idle,
 )
 from cluster.machine.workflows.map_item_payloads import copy_unread_items, lay_out, take_payloads
 from cluster.machine.workflows.map_output_and_interim_outcome import items_output
@@ -60,6 +54,12 @@ from cluster.machine.workflows.step_readiness import (
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import hold_key, leave_key
 from cluster.machine.workflows.wait_steps import arm_pause_deadline, begin_waiting
+from cluster.machine.workflows.which_failures_are_handled import (
+    NOT_NEEDED,
+    failures,
+    has_begun_without,
+    is_idle,
+)
 
 UNBOUNDED = 1 << 62
 # Limits the payloads of steps that start together, as each gets a copy of its inputs.

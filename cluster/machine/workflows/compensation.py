@@ -10,7 +10,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.compensation_queue_choice import with_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_callbacks
-from cluster.machine.jobs.links.job_end_watchers import Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job

@@ -27,13 +27,13 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_j
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance, reopen, reset_step, start_queued_reruns
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
-from cluster.machine.workflows.failure_handling import BAD, NOT_NEEDED
-from cluster.machine.workflows.graph import Graph
+from cluster.machine.workflows.dag_index import Graph
 from cluster.machine.workflows.map_item_payloads import copy_unread_items
 from cluster.machine.workflows.map_output_and_interim_outcome import items_output
 from cluster.machine.workflows.step_ending import end_step, is_outcome_read
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.unique_keys import holder
+from cluster.machine.workflows.which_failures_are_handled import BAD, NOT_NEEDED
 
 CANCELLED_AT_ONCE = 500
 COMPLETED, SKIPPED = lifecycle.COMPLETED, lifecycle.SKIPPED

@@ -8,10 +8,10 @@ from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.state import State
-from cluster.machine.workflows.failure_handling import BAD, unhandled
 from cluster.machine.workflows.output_conditions import unmet
 from cluster.machine.workflows.step_readiness import output_of
 from cluster.machine.workflows.table import Workflow
+from cluster.machine.workflows.which_failures_are_handled import BAD, unhandled
 
 REASON_CHARACTERS_MAX = 500
 

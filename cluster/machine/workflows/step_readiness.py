@@ -13,7 +13,7 @@ from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import as_data
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
-from cluster.machine.workflows.graph import Graph
+from cluster.machine.workflows.dag_index import Graph
 from cluster.machine.workflows.map_output_and_interim_outcome import outcome_so_far
 from cluster.machine.workflows.output_conditions import STORED, UNSEEN
 from cluster.machine.workflows.table import Step, Workflow

@@ -15,7 +15,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.dead_letters.table import forget_dead, resume_dead_letter
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
-from cluster.machine.jobs.links.job_end_watchers import Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
@@ -32,10 +32,10 @@ from cluster.machine.workflows.commands import (
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
-from cluster.machine.workflows.failure_handling import BAD, has_begun_without, unhandled
-from cluster.machine.workflows.graph import NOBODY
+from cluster.machine.workflows.dag_index import NOBODY
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import hold_key, holder
+from cluster.machine.workflows.which_failures_are_handled import BAD, has_begun_without, unhandled
 
 CANCELLED_AT_ONCE = 500
 

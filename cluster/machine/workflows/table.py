@@ -9,15 +9,15 @@ from msgspec import Struct
 
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
 from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.graph import Graph, graph_of
+from cluster.machine.workflows.dag_index import Graph, graph_of
 from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 WORKFLOWS = "workflows"
 WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # running workflows

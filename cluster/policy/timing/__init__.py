@@ -8,8 +8,7 @@ The functions are pure and take the time as an argument. The leader commits thei
 log, so the nodes' versions of tzdata and croniter never have to agree.
 """
 
-from cluster.policy.timing.candidate_fire_times import Note
-from cluster.policy.timing.holiday_rules import Calendars
+from cluster.policy.timing.candidate_fire_time_type import Note
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
     Omitted,
@@ -22,6 +21,7 @@ from cluster.policy.timing.occurrence_iterator import (
 )
 from cluster.policy.timing.plan_validation import check
 from cluster.policy.timing.schedule_time_windows import OFF_PEAK
+from cluster.policy.timing.skip_or_move_on_holidays import Calendars
 from cluster.policy.timing.trigger_times import next_every_ms
 from quorate.wire.parsing.cron.errors import TimingError
 from quorate.wire.parsing.cron.fields import is_recent

@@ -12,7 +12,6 @@ from collections.abc import Generator
 from itertools import islice
 from typing import NamedTuple
 
-from cluster.policy.timing.holiday_rules import Calendars
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
     Omitted,
@@ -22,6 +21,7 @@ from cluster.policy.timing.occurrence_iterator import (
     walk,
     walk_in_steps,
 )
+from cluster.policy.timing.skip_or_move_on_holidays import Calendars
 from cluster.schedule_timing_types import Missed, Plan
 
 RECORDS_MAX = 100  # Beyond this number, occurrences merge into the last record of their reason.

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from cluster.policy.timing.candidate_fire_times import Hit, Note, clock_text, day_text, merged
+from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text, merged
 from quorate.wire.parsing.cron.parse import Expression
 from quorate.wire.parsing.cron.zones import Stretch, Zone
 

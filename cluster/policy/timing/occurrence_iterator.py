@@ -15,9 +15,9 @@ from zlib import crc32
 
 from msgspec import Struct, structs
 
-from cluster.policy.timing.candidate_fire_times import Hit, Note, clock_text
-from cluster.policy.timing.holiday_rules import Calendars, named_days, observed
+from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text
 from cluster.policy.timing.schedule_time_windows import closes_at_s, is_open, opens_at_s, within
+from cluster.policy.timing.skip_or_move_on_holidays import Calendars, named_days, observed
 from cluster.policy.timing.trigger_times import Hits, named, next_every_ms
 from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_day

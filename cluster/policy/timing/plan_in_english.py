@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from cluster.policy.timing.candidate_fire_times import clock_text
+from cluster.policy.timing.candidate_fire_time_type import clock_text
 from cluster.schedule_timing_types import Plan, Trigger, Window
 from quorate.wire.parsing.cron.days import DAY_S, Days
 from quorate.wire.parsing.cron.fields import LAST_YEAR

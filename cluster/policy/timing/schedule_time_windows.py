@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.policy.timing.candidate_fire_times import Hit, Note, clock_text, day_text
+from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text
 from cluster.policy.timing.trigger_times import Hits
 from cluster.schedule_timing_types import Plan, Window
 from quorate.wire.parsing.cron.days import DAY_S, weekday

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 
-from cluster.policy.timing.candidate_fire_times import Hit, merged
+from cluster.policy.timing.candidate_fire_time_type import Hit, merged
 from cluster.policy.timing.dst import Rule, cron_hits
 from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.parsing.cron.parse import parse

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Self
 from ...errors import Conflict, LockLost, QuorateError
 from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView
 from ..current_job import CURRENT
-from ..deadlock_detection import LOCK_OWNERS, detecting_deadlock
 from ..durations import Duration, to_seconds
+from ..wait_reports_for_deadlocks import LOCK_OWNERS, detecting_deadlock
 from .base import Paged, Readable
 
 if TYPE_CHECKING:

@@ -37,20 +37,20 @@ from ...wire.workflows import (
     WorkflowView,
 )
 from .. import payloads
-from ..batching import is_about_trace
 from ..child_jobs import BAD, awaited, claim, is_repeated
 from ..connection import sync_async_bridge
 from ..connection.own_retry_conflicts import ignore_own_conflict
 from ..current_job import CURRENT, as_data, comes_first, inherited_time, waiting_for_others
-from ..deadlock_detection import detecting_deadlock
 from ..durations import Duration, to_seconds
 from ..job_request_builder import FIRST, JobRequest
 from ..large_outputs import LargeOutputs
 from ..large_payloads import LargePayloads
 from ..pagination import walk
 from ..response_types import read
+from ..submission_batching import is_about_trace
 from ..submission_telemetry_hooks import submitting, trace_here
 from ..transport import Consistency, Response, Transport
+from ..wait_reports_for_deadlocks import detecting_deadlock
 from .base import Resource
 
 __all__ = [

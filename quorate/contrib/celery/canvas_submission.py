@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from ...clients.job_request_builder import JobRequest
 from ...errors import BatchRefused, QuorateError
 from ...wire.parsing.size_limits import DEPENDENCIES_MAX
-from ..outbox.write_jobs import submit_sync
+from ..outbox.submit_to_outbox import submit_sync
 from . import canvas_to_steps as plans
 from . import states
 from . import task_ids as ids

@@ -23,9 +23,9 @@ from .django_tasks_imports import (
     TaskResultDoesNotExist,
     signal,
 )
+from .job_to_task_result import result, result_of
 from .options import FOR_WORKERS, options_of, read_options
-from .outbox import written_result
-from .results import result, result_of
+from .outbox_relay_and_results import written_result
 from .shared_client import scheduler_for
 from .task_payloads_and_discovery import Call, find_task, job_priority, name_in, new_id
 

@@ -25,7 +25,7 @@ from .django_tasks_imports import (
     signal,
     task_backends,
 )
-from .results import result
+from .job_to_task_result import result
 from .task_payloads_and_discovery import Call, as_called
 
 logger = logging.getLogger("quorate.worker")

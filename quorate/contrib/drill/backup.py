@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from . import criteria, drill_job_helpers
+from . import criteria, submit_and_sample_jobs
 from .shared_restore_steps import RestoreDrill
 from .step import Step
 
@@ -41,7 +41,7 @@ class BackupDrill(RestoreDrill):
 
     async def check_acknowledged(self) -> str | None:
         own = [i for i in self.expected_jobs if i in self.before]
-        known = await drill_job_helpers.statuses(self.away, own)
+        known = await submit_and_sample_jobs.statuses(self.away, own)
         self.context.report.rpo_jobs = len(set(own) - set(known))
         self.context.judge(criteria.nothing_lost("RPO", own, known))
         return None

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 
 from ...clients.client import Client
 from ...clients.response_types import FINISHED
-from . import criteria, drill_job_helpers
+from . import criteria, submit_and_sample_jobs
 from . import job_comparison as compare
 from .drill_context import SHARE_OF_SUCCESS, DrillContext
-from .drill_job_helpers import Counts, Jobs, TestJobs
 from .step import Step
+from .submit_and_sample_jobs import Counts, Jobs, TestJobs
 
 TEST_JOBS_SECONDS = 300.0
 RUNNING = 8
@@ -58,11 +58,13 @@ class Drill:
     async def record_baseline(self) -> str | None:
         """Records the baseline: counts, the drill's own jobs and a random sample of other jobs."""
         options = self.context.options
-        self.counts = await drill_job_helpers.counts(self.client)
-        self.before = await drill_job_helpers.fetch(self.client, self.context.test_jobs.all_ids)
+        self.counts = await submit_and_sample_jobs.counts(self.client)
+        self.before = await submit_and_sample_jobs.fetch(
+            self.client, self.context.test_jobs.all_ids
+        )
         top = int(self.context.announcement)
-        drawn = await drill_job_helpers.draw(self.client, top, options.sample, self.live_only)
-        self.others = await drill_job_helpers.fetch(self.client, drawn)
+        drawn = await submit_and_sample_jobs.draw(self.client, top, options.sample, self.live_only)
+        self.others = await submit_and_sample_jobs.fetch(self.client, drawn)
         if len(self.others) < options.sample:
             self.context.report.notes.append(
                 f"{options.sample} random jobs were to be compared; the cluster had "
@@ -78,8 +80,8 @@ class Drill:
 
     async def compare(self) -> str | None:
         """Reads the baseline's jobs again, and compares their fields and their counts by status."""
-        own = await drill_job_helpers.fetch(self.client, self.before)
-        others = await drill_job_helpers.fetch(self.client, self.others)
+        own = await submit_and_sample_jobs.fetch(self.client, self.before)
+        others = await submit_and_sample_jobs.fetch(self.client, self.others)
         before, after = map(compare.by_status, (self.before.values(), own.values()))
         judge = self.context.judge
         judge(criteria.same_counts("counts of the drill's jobs", before, after))
@@ -107,7 +109,7 @@ class Drill:
         options, where = self.context.options, client or self.client
         batch, count = TestJobs(where, self.context.queue, options.minutes), options.jobs
         await batch.submit("test", "drill.quick", list(range(count)))
-        found = await drill_job_helpers.until_status(
+        found = await submit_and_sample_jobs.until_status(
             where, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS
         )
         self.context.judge(criteria.succeeded("test jobs", count, found, SHARE_OF_SUCCESS))
@@ -117,7 +119,9 @@ class Drill:
         """Releases the running jobs, and checks that they complete."""
         self.context.release.touch()
         ids = self.context.test_jobs.ids["running"]
-        found = await drill_job_helpers.until_status(client or self.client, ids, FINISHED, 60.0)
+        found = await submit_and_sample_jobs.until_status(
+            client or self.client, ids, FINISHED, 60.0
+        )
         self.context.judge(
             criteria.same_counts("running jobs, once released", {"completed": len(ids)}, found)
         )

@@ -267,8 +267,8 @@ async def _run(client: Client, name: str, options: Options) -> Report:
 
 def run_abort(args: argparse.Namespace) -> None:
     """Runs `quorate drill abort`."""
-    from .drill_job_helpers import stay_in_cell
     from .running_drill_marker import end_all
+    from .submit_and_sample_jobs import stay_in_cell
 
     async def end_in_cell(client: Client) -> dict[str, Any]:
         await stay_in_cell(client)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from datetime import timedelta
 
-from . import criteria, drill_job_helpers
+from . import criteria, submit_and_sample_jobs
 from .background_load import Ack, Load
 from .drill_context import DrillContext
 from .restored_cluster import freeze
@@ -85,7 +85,9 @@ class DisasterRecovery(RestoreDrill):
     async def check_acknowledged(self) -> str | None:
         judge, report, acks = self.context.judge, self.context.report, self.accepted
         own = [i for i in self.expected_jobs if i in self.before]
-        known = await drill_job_helpers.statuses(self.away, [*own, *(ack.job_id for ack in acks)])
+        known = await submit_and_sample_jobs.statuses(
+            self.away, [*own, *(ack.job_id for ack in acks)]
+        )
         judge(criteria.nothing_lost("RPO: before the recovery point", own, known))
         in_order = sorted((ack.job_id for ack in acks), key=int)
         judge(criteria.no_gaps("RPO: no gap among the restored jobs", in_order, known))

@@ -12,8 +12,8 @@ import aiohttp
 
 from ...clients.client import Client
 from .criteria import Criterion
-from .drill_job_helpers import TestJobs
 from .report import Report
+from .submit_and_sample_jobs import TestJobs
 from .worker_pool import WorkerPool
 
 PROBE_SECONDS = 2.0

@@ -9,13 +9,13 @@ from contextlib import suppress
 from typing import Any, Literal
 
 from ...errors import QuorateError
-from . import criteria, drill_job_helpers
-from .attempt_journal import Run
+from . import criteria, submit_and_sample_jobs
 from .background_load import Load, longest_gap
 from .base import Drill
 from .drill_context import DrillContext
 from .kill_and_restart_leader import Command
 from .step import DrillError, Step
+from .worker_attempt_log import Run
 
 WATCH_SECONDS = 5.0  # Observation time before and after the fault.
 BACK_SECONDS = 120.0  # For a killed node to return and lead again.
@@ -122,7 +122,7 @@ class Failover(Drill):
         report.rto_of = "longest time without an accepted submission"
         judge(criteria.within("RTO", gap, goal))
         ids = [ack.job_id for ack in acks]
-        ended = await drill_job_helpers.until_status(
+        ended = await submit_and_sample_jobs.until_status(
             self.client, ids, ("completed",), self.load_timeout_seconds
         )
         starts = first_starts(self.context.pool.runs(), ids)
@@ -130,11 +130,13 @@ class Failover(Drill):
         gap = longest_gap(starts, self.fault_at, last)
         judge(criteria.within("longest time without a job start", gap, goal))
         judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
-        known = await drill_job_helpers.statuses(self.client, ids)
+        known = await submit_and_sample_jobs.statuses(self.client, ids)
         report.rpo_jobs = len(set(ids) - set(known))
         judge(criteria.nothing_lost("RPO", ids, known))
         judge(criteria.same_counts("jobs of the load", {"completed": len(ids)}, ended))
-        judge(criteria.ended_once("ends", await drill_job_helpers.timelines(self.client, known)))
+        judge(
+            criteria.ended_once("ends", await submit_and_sample_jobs.timelines(self.client, known))
+        )
         return None
 
     async def fail_back(self) -> str | None:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from ...errors import Conflict, QuorateError
-from . import criteria, drill_job_helpers
+from . import criteria, submit_and_sample_jobs
 from .background_load import longest_gap
 from .drill_context import DrillContext
 from .failover import BACK_SECONDS, WATCH_SECONDS, Failover
@@ -161,7 +161,7 @@ class RegionFailover(Switchover):
         report.rto_seconds = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_of = "longest time without an accepted submission"
         judge(criteria.within("RTO", report.rto_seconds, self.rto_goal))
-        known = await drill_job_helpers.statuses(self.client, [ack.job_id for ack in acks])
+        known = await submit_and_sample_jobs.statuses(self.client, [ack.job_id for ack in acks])
         lost = [ack.at for ack in acks if ack.job_id not in known]
         kept = [ack.at for ack in acks if ack.job_id in known and lost and ack.at < lost[0]]
         report.rpo_jobs = len(lost)
@@ -169,7 +169,7 @@ class RegionFailover(Switchover):
         goal = self.context.options.rpo_seconds or RPO_SECONDS
         judge(criteria.within("RPO", report.rpo_seconds, goal))
         judge(criteria.holds("submissions that failed", 0, len(self.load.refused)))
-        ended = await drill_job_helpers.until_status(
+        ended = await submit_and_sample_jobs.until_status(
             self.client, [*known], ("completed",), BACK_SECONDS
         )
         judge(criteria.same_counts("surviving jobs of the load", {"completed": len(known)}, ended))

@@ -22,10 +22,10 @@ from .base import Drill
 from .cleanup import clean
 from .criteria import holds
 from .drill_context import DrillContext, Options
-from .drill_job_helpers import stay_in_cell
 from .report import Report, StepRecord, verdict
 from .running_drill_marker import announce, until_withdrawn
 from .step import Step
+from .submit_and_sample_jobs import stay_in_cell
 
 ProgressPrinter = Callable[[str], None]
 PROBLEMS = (QuorateError, OSError, TimeoutError)

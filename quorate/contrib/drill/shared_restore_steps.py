@@ -7,14 +7,14 @@ import time
 from pathlib import Path
 
 from ...clients.client import Client
-from . import criteria, drill_job_helpers
+from . import criteria, submit_and_sample_jobs
 from . import job_comparison as compare
 from .base import Drill
 from .criteria import Criterion
 from .drill_context import DrillContext
-from .drill_job_helpers import Counts, Jobs
 from .restored_cluster import Region, newest_backup, offline
 from .step import DrillError
+from .submit_and_sample_jobs import Counts, Jobs
 from .worker_pool import WorkerPool
 
 REGION_RETRY_SECONDS = 60.0
@@ -96,9 +96,9 @@ class RestoreDrill(Drill):
         """Reads the sampled jobs again. A job that is equal in both live readings must be equal in
         the backup. The restored cluster is read first, so that a change caused by time, such as
         expiry, also shows in the live reading."""
-        self.restored = await drill_job_helpers.fetch(self.away, self.expected_jobs)
-        self.later = await drill_job_helpers.fetch(self.client, self.expected_jobs)
-        self.later_counts = await drill_job_helpers.counts(self.client)
+        self.restored = await submit_and_sample_jobs.fetch(self.away, self.expected_jobs)
+        self.later = await submit_and_sample_jobs.fetch(self.client, self.expected_jobs)
+        self.later_counts = await submit_and_sample_jobs.counts(self.client)
         return None
 
     async def restore(self) -> str | None:
@@ -116,7 +116,7 @@ class RestoreDrill(Drill):
         await self.region.start()
         if self.context.cell:  # The live cells do not accept this copy, so it would wait forever.
             await self.away.cells.confirm()
-        self.away_counts = await drill_job_helpers.counts(self.away)
+        self.away_counts = await submit_and_sample_jobs.counts(self.away)
         return None
 
     async def begin_work(self) -> str | None:
@@ -152,7 +152,7 @@ class RestoreDrill(Drill):
         text = await self.run_test_jobs(self.away)
         await self.release_running_jobs(self.away)
         ids = self.context.test_jobs.ids["running"]
-        timelines = await drill_job_helpers.timelines(self.away, ids)
+        timelines = await submit_and_sample_jobs.timelines(self.away, ids)
         self.context.judge(
             criteria.ended_once(
                 "jobs that were running, after the restore", timelines, restored=True

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate import Context, NonRetryable, Scheduler
-from quorate.contrib.drill.attempt_journal import JOURNAL_VARIABLE, note
+from quorate.contrib.drill.worker_attempt_log import JOURNAL_VARIABLE, note
 
 POLL_SECONDS = 0.05
 POLL_PARENT_SECONDS = 1.0

@@ -7,10 +7,10 @@ import time
 from collections.abc import Sequence
 
 from ...extend import ChildProcess
-from . import criteria, drill_job_helpers
-from .attempt_journal import worker_of
+from . import criteria, submit_and_sample_jobs
 from .base import Drill
 from .step import DrillError, Step
+from .worker_attempt_log import worker_of
 
 POLL_SECONDS = 0.02
 
@@ -80,14 +80,14 @@ class WorkerLoss(Drill):
     async def check_ends(self) -> str | None:
         batch, judge = self.context.test_jobs, self.context.judge
         ids = [i for kind in ("completed", "failed", "running") for i in batch.ids[kind]]
-        judge(criteria.ended_once("ends", await drill_job_helpers.timelines(self.client, ids)))
-        now = await drill_job_helpers.fetch(self.client, batch.ids["running"])
+        judge(criteria.ended_once("ends", await submit_and_sample_jobs.timelines(self.client, ids)))
+        now = await submit_and_sample_jobs.fetch(self.client, batch.ids["running"])
         attempts = {str(job["attempt"]) for i, job in now.items() if i in self.held}
         rest = {str(job["attempt"]) for i, job in now.items() if i not in self.held}
         judge(criteria.holds("attempts of the dead worker's jobs", "2", ", ".join(attempts)))
         if rest:
             judge(criteria.holds("attempts of the other jobs that ran", "1", ", ".join(rest)))
-        known = await drill_job_helpers.statuses(self.client, batch.all_ids)
+        known = await submit_and_sample_jobs.statuses(self.client, batch.all_ids)
         self.context.report.rpo_jobs = len(set(batch.all_ids) - set(known))
         judge(criteria.nothing_lost("RPO", batch.all_ids, known))
         return None

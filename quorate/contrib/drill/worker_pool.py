@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ...extend import ChildProcess, stop_children
-from . import attempt_journal as journal
-from .attempt_journal import JOURNAL_VARIABLE, Run
+from . import worker_attempt_log as journal
 from .step import DrillError
+from .worker_attempt_log import JOURNAL_VARIABLE, Run
 
 SLOTS = 16
 REGISTER_SECONDS = 60.0

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
+from .container_env_variables import Values, expanded, text_of
 from .go_cron import field_count, timing
 from .import_plan import (
     SWITCHED_OFF,
@@ -21,7 +22,6 @@ from .import_plan import (
     Refused,
     UnsupportedEntry,
 )
-from .kubernetes_environment import Values, expanded, text_of
 from .kubernetes_job_payload import payload_of
 from .yaml_documents import Document, line_of
 

@@ -12,8 +12,8 @@ from typing import Any
 
 from ..engines.base import GRACE_SECONDS_MAX
 from ..engines.kubernetes.task_payload import MAIN
+from .container_env_variables import text_of
 from .import_plan import UnsupportedEntry
-from .kubernetes_environment import text_of
 
 GRACE_SECONDS_DEFAULT = 30  # in Kubernetes
 APPARMOR = "container.apparmor.security.beta.kubernetes.io/"

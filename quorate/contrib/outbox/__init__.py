@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from .placeholder_handles import NotSubmitted, Written
     from .relay import Relay
     from .sqlalchemy_metadata import outbox_table
+    from .submit_to_outbox import submit, submit_sync
     from .table import OutboxMissing, table_sql
-    from .write_jobs import submit, submit_sync
 
 _HOME = {
     "Relay": "relay",
-    "submit": "write_jobs",
-    "submit_sync": "write_jobs",
+    "submit": "submit_to_outbox",
+    "submit_sync": "submit_to_outbox",
     "OutboxMissing": "table",
     "outbox_table": "sqlalchemy_metadata",
     "table_sql": "table",

@@ -44,7 +44,9 @@ def database_at(address: str, *, creates: bool = False, read_seconds: int = 0) -
     ValueError for an invalid address, and QuorateError if no driver is installed."""
     scheme, mark, rest = address.partition("://")
     if not mark and extend.is_django_in_use():
-        found: Database = import_module("quorate.contrib.django.outbox").database_of(address)
+        found: Database = import_module(
+            "quorate.contrib.django.outbox_relay_and_results"
+        ).database_of(address)
         return found
     dialect = KINDS.get(scheme.partition("+")[0])  # SQLAlchemy appends +driver.
     if not mark or dialect is None:

@@ -165,7 +165,7 @@ def _escaped(found: re.Match[str]) -> str:
 
 def _execute(connection: Any, driver: str, statement: str, values: Parameters) -> None:
     if driver == "sqlalchemy":
-        from .sqlalchemy_sessions import executor_of
+        from .find_sqlalchemy_bind import executor_of
 
         executor_of(connection).execute(*_named(statement, values))
         return

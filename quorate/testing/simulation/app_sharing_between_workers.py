@@ -14,7 +14,7 @@ from typing import Any
 import aiohttp
 from aiohttp.connector import Connection
 
-from ...clients.connection.per_loop_storage import PerLoop
+from ...clients.connection.event_loop_local import PerLoop
 from .bypass_aiohttp_mocks import reach_nodes
 from .monkeypatching import replace
 from .process_task_tracking import PROCESS, Process

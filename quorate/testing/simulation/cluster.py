@@ -12,10 +12,10 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from .deterministic_threads import SteppedThreads, ThreadScheduler
-from .lazy_follower_replication import FastCommitLedger
 from .node import Disk, MemoryHistory, SimulatedNode, WorldClock, settings_of
 from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, Process
+from .skip_replication_without_faults import FastCommitLedger
 from .worker import SimulatedWorker
 
 if TYPE_CHECKING:

@@ -19,11 +19,11 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 from .consensus import Snapshot
-from .lazy_follower_replication import LazyConsensus, LazyState
 from .node_clock import SimClock
 from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import SEES_SKIPPED_TIME, Process
 from .replicated_log import Ledger
+from .skip_replication_without_faults import LazyConsensus, LazyState
 
 ALL_TIME_MS = 1 << 60
 

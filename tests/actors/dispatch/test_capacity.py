@@ -12,10 +12,10 @@ from functools import partial
 import pytest
 from actor_rig import FakeSink, Rig, virtual
 
+from cluster.actors.dispatch import available_worker_index as capacity_module
 from cluster.actors.dispatch import dispatcher
-from cluster.actors.dispatch import worker_capacity as capacity_module
+from cluster.actors.dispatch.available_worker_index import Capacity
 from cluster.actors.dispatch.divide_jobs_among_workers import share_out
-from cluster.actors.dispatch.worker_capacity import Capacity
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import DrainWorker, RemoveWorker
 from cluster.machine.limits.table import SetLimit

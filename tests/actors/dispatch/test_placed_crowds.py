@@ -10,8 +10,8 @@ import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
+from cluster.actors.dispatch import available_worker_index as capacity
 from cluster.actors.dispatch import placement
-from cluster.actors.dispatch import worker_capacity as capacity
 from cluster.machine.commands import CancelJobs, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet

@@ -17,7 +17,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.time.timestamp_shift import unnamed
+from cluster.machine.time.correct_one_timestamp import unnamed
 from cluster.machine.undo.log import BeginUndo, Undo
 
 CUSTOMERS = [KeySet((JobKey("customer", name),)) for name in ("ann", "bob", "eve")]

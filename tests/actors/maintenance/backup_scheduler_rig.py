@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any, cast
 
 from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
-from cluster.backup.folder_ownership import MARK, FolderOwner, decode_owner
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import kept_files, read_entries
 from cluster.backup.node_interface import Source
+from cluster.backup.one_incarnation_per_folder import MARK, FolderOwner, decode_owner
 from cluster.consensus import ReadError, ReadFailure
 from cluster.consensus.members.member_list import first_members
 from cluster.consensus.snapshots.file import SnapshotFile, write_content

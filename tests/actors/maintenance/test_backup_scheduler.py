@@ -15,9 +15,9 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.backup import open_bundle
-from cluster.backup.folder_ownership import MARK, FolderOwner
 from cluster.backup.log_archive import KeptLog, kept_files, read_entries
 from cluster.backup.object_store import Store
+from cluster.backup.one_incarnation_per_folder import MARK, FolderOwner
 
 
 @pytest.fixture(autouse=True)

@@ -9,10 +9,10 @@ import pytest
 from api_fakes import NOW_MS, Api, until
 
 from cluster.api.access import expired_key_disconnect
+from cluster.api.access.api_keys_from_unapplied_log import changes_in, with_changes
 from cluster.api.access.principals import Keyring, new_secret
-from cluster.api.access.unapplied_keys import changes_in, with_changes
 from cluster.api.http.forwarding import Forwarding
-from cluster.api.nodes import raft_log_streaming
+from cluster.api.nodes import raft_log_stream_route
 from cluster.consensus import read_only_views
 from cluster.machine import cells, views
 from cluster.machine.access.api_keys import AddKey, EndGrace, Key, OpenAccess
@@ -75,7 +75,7 @@ async def test_a_stream_on_a_follower_ends_when_the_keys_arrive(
 async def test_a_reader_of_the_log_without_a_key_does_not_get_the_secret_of_the_nodes(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raft_log_streaming, "SILENT_S", 0.01)
+    monkeypatch.setattr(raft_log_stream_route, "SILENT_S", 0.01)
     path = f"/v1/cluster/log/entries?after={api.node.raft.applied_index}"
     async with asyncio.timeout(60), api.client.get(path) as stream:
         assert await stream.content.readany()

@@ -30,7 +30,7 @@ from joserfc.registry import HeaderParameter
 
 from cluster.api.access import auth_middleware
 from cluster.api.access.oidc_token_verification import Issuers
-from cluster.machine.access.sign_ons import SignOn
+from cluster.machine.access.trusted_sso_issuers import SignOn
 
 PROVIDER = Path(__file__).parent / "provider"
 NOW_S = NOW_MS // 1000

@@ -9,7 +9,7 @@ import pytest
 from browser import browsing, needs_chromium
 from msgspec import Meta, Struct
 
-from cluster.actors.alerts import question_reminders as asking
+from cluster.actors.alerts import question_notifier as asking
 from quorate import Context, Scheduler, Worker
 from quorate.testing import local_node
 from tests.outside.receivers import Hook, receiving

@@ -12,7 +12,7 @@ from acceptor_rig import RawClient, Served, post
 from api_fakes import until
 
 from cluster.api.http import fast_connection_acceptor, fast_result_waits
-from cluster.api.jobs import cached_plans as one
+from cluster.api.jobs import validated_options_cache as one
 from quorate import Client
 
 ORDINARY = "X-Nobody-Knows: this"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.policy.timing.replan_detection import Basis, Change
+from cluster.policy.timing.tzdata_and_calendar_versions import Basis, Change
 from cluster.schedule_timing_types import Plan, Trigger
 
 RELEASES = "tzdata 2026.2, croniter 7.0.0"

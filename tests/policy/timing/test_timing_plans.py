@@ -10,7 +10,7 @@ from timing_helpers import DAY_MS, HOUR_MS, MINUTE_MS, NO_CALENDARS, ahead, at, 
 from timing_helpers import steps as walked
 
 from cluster.policy.timing import OFF_PEAK, Occurrence, TimingError, check, next_occurrence
-from cluster.policy.timing.holiday_rules import group_of
+from cluster.policy.timing.skip_or_move_on_holidays import group_of
 from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.days import weekday
 

@@ -49,7 +49,9 @@ class Two:
 def two(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Two:
     found = Two(tmp_path)
     # The models of other tests are not part of this application.
-    monkeypatch.setattr("quorate.contrib.outbox.sqlalchemy_sessions.declared_tables", {found.table})
+    monkeypatch.setattr(
+        "quorate.contrib.outbox.find_sqlalchemy_bind.declared_tables", {found.table}
+    )
     return found
 
 

@@ -21,6 +21,7 @@ from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import filter_of, find_job, page, unknown_job
 from cluster.api.jobs.many.selection import (
@@ -30,7 +31,6 @@ from cluster.api.jobs.many.selection import (
     live_by_filter,
     seen_by_ids,
 )
-from cluster.api.jobs.peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, PART_JOBS, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views

@@ -25,7 +25,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     hold_again,
     leave_cache,
 )
-from cluster.machine.jobs.links import job_end_watchers
+from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
 from cluster.machine.jobs.storage.snapshot_columns import (
     JobColumns,
@@ -40,15 +40,15 @@ from cluster.machine.jobs.storage.snapshot_columns import (
 )
 from cluster.machine.mailboxes.mailbox_retention import retire as retire_mailbox
 from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
+from cluster.machine.time.correct_one_timestamp import is_named, set_extra_back
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
-from cluster.machine.time.timestamp_shift import is_named, set_extra_back
 from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 LETTERS_AT_ONCE = 500
 REPLAY = lifecycle.transitions("replay")
@@ -273,7 +273,7 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
 def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
     """Return the reason why a dead letter cannot be retried, or None if it can."""
     job_id, extra = dead.job.id, dead.job.extra
-    if state.tables.watched and job_end_watchers.must_stay_dead(state, job_id):
+    if state.tables.watched and notify_dependents_of_job_end.must_stay_dead(state, job_id):
         return Rejected.UNDONE
     if extra is not None and not can_hold_again(state, extra, job_id):
         return Rejected.CONFLICT
@@ -347,7 +347,7 @@ def revive(
         effects.jobs_ready.append(job)
     tables.count(job, job.state, +1)
     if tables.watched:
-        job_end_watchers.revived(state, job.id)
+        notify_dependents_of_job_end.revived(state, job.id)
 
 
 def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:
@@ -418,5 +418,5 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Resu
         gone = forget_dead(state, job_id)
         codes.append(0 if gone is not None else int(_why_not_dead(state, job_id)))
         if gone is not None and state.tables.watched:
-            job_end_watchers.purged(state, job_id, gone.job.payload)
+            notify_dependents_of_job_end.purged(state, job_id, gone.job.payload)
     return PerJob(codes)

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.cost_accounting import pay, with_spent
 from cluster.machine.jobs.dead_letters.table import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
+from cluster.machine.jobs.per_job_cost_totals import pay, with_spent
 from cluster.machine.limits.table import Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Tables

@@ -25,7 +25,7 @@ from cluster.machine.jobs.dead_letters.table import (
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Tables
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 
 class Stopping(Struct, gc=False):

@@ -16,7 +16,6 @@ from cluster.machine.commands import JobFailure
 from cluster.machine.effects import Departure, Effects
 from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, REPAIRS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.cost_accounting import share_slot, slots_shared
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
 from cluster.machine.jobs.ending.failed_attempts import (
     ENDED_AT_ONCE,
@@ -25,6 +24,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     made_progress,
     may_be_lost_again,
 )
+from cluster.machine.jobs.per_job_cost_totals import share_slot, slots_shared
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job

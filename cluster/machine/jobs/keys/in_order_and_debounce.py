@@ -25,8 +25,8 @@ from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_IN_STRICT_ORDER,
     JobGroup,
 )
+from cluster.machine.time.correct_one_timestamp import is_named
 from cluster.machine.time.replicated_timers import DUE
-from cluster.machine.time.timestamp_shift import is_named
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -21,7 +21,7 @@ from quorate.wire.parsing import size_limits as limits
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Job, Tables
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 KEYS_MAX = limits.KEYS_MAX  # per job
 ONE_KEY = 2  # the length of a tuple with one name and one value

@@ -20,7 +20,7 @@ from cluster.schedule_timing_types import Count
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 COUNTED = "\x1e"  # the prefix of numbered request keys, which no other key has
 RELAYS_MAX = 10_000  # per tenant; the least recently active relay is evicted

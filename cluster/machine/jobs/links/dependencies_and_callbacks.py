@@ -38,7 +38,7 @@ from cluster.machine.jobs.links.commands import (
     SubmitDated,
     SubmitLinked,
 )
-from cluster.machine.jobs.links.job_end_watchers import (
+from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     IMMEDIATE_WATCHER_KINDS,
     Watcher,
     on_end,

@@ -8,7 +8,7 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.links.job_end_watchers import Watched, Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
 
 DEPENDENTS, CALLBACKS, IN_ORDER = "dependents", "callbacks", "in_order"
 

@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
-from cluster.machine.jobs import cost_accounting, lifecycle
+from cluster.machine.jobs import lifecycle, per_job_cost_totals
 from cluster.machine.jobs.assignment_limit_checks import consecutive
 from cluster.machine.jobs.dead_letters.table import DeadJob, columns_of, for_many
 from cluster.machine.jobs.ending.side_data_for_history import finder
@@ -346,7 +346,7 @@ def _complete_rows(
             repeat("") if logs is None else [log or "" for log in logs],
             repeat(None) if needs_of is None else map(needs_of, ids),
             repeat(b""),
-            cost_accounting.of_last(tables, jobs, state.now_ms) if is_paid else repeat(None),
+            per_job_cost_totals.of_last(tables, jobs, state.now_ms) if is_paid else repeat(None),
         )
     return jobs, own, runs
 

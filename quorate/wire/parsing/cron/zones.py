@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from quorate.wire.package_versions import release_of
+from quorate.wire.installed_package_version import release_of
 from quorate.wire.parsing.cron.days import DAY_MAX, DAY_S, EPOCH_DAY
 from quorate.wire.parsing.cron.errors import TimingError
 from quorate.wire.parsing.cron.fields import RULES_VERSION

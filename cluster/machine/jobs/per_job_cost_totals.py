@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Finished
     from cluster.machine.state import State
     from cluster.machine.tables import Job, Tables
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
     from cluster.machine.workers.table import WorkerRow
 
 NOTHING = Spent()

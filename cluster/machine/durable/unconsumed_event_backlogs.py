@@ -23,7 +23,7 @@ from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.durable.table import PastEvent
 
 if TYPE_CHECKING:
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 PREFIX = "b:"  # marks backlogs among the expiry timer keys
 TOPICS_MAX = 500  # topics remembered per tenant

@@ -16,7 +16,7 @@ from cluster.machine.feature_level_support import HOLDS, ISOLATION
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import outcome_of
-from cluster.machine.workflows.graph import NOBODY, Graph
+from cluster.machine.workflows.dag_index import NOBODY, Graph
 from cluster.machine.workflows.step_readiness import is_fulfilled
 from cluster.machine.workflows.table import RUNNING, WAITING, Workflow
 

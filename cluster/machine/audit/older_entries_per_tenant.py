@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from cluster.machine.audit.trail import Entry
 
 if TYPE_CHECKING:
-    from cluster.machine.time.timestamp_shift import Shift
+    from cluster.machine.time.correct_one_timestamp import Shift
 
 SHARES_MAX = 10_000  # entries of all tenants together
 

@@ -12,7 +12,7 @@ from functools import lru_cache
 
 from msgspec import Struct
 
-from cluster.policy.timing.candidate_fire_times import Hit, Note, clock_text, day_text, merged
+from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text, merged
 from cluster.policy.timing.trigger_times import Hits
 from cluster.schedule_timing_types import Plan
 from quorate.wire.parsing.cron.days import DAY_S, SATURDAY, weekday

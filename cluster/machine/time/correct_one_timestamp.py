@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.time.forward_jumps import Leap
+from cluster.machine.time.forward_jump_records import Leap
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import JobExtra

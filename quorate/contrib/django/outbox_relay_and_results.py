@@ -13,7 +13,7 @@ from ..outbox.database_drivers import Database, mysql_timeouts, of_mysql, of_pos
 from ..outbox.database_urls import CONNECT_SECONDS
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
 from .django_tasks_imports import TaskError, TaskResultStatus
-from .results import result
+from .job_to_task_result import result
 from .task_payloads_and_discovery import Call, as_called, find_task
 
 KINDS = {

@@ -26,8 +26,8 @@ from ..errors import (
     error_from_problem,
 )
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
+from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
-from ..wire.parsing.unpaired_surrogates import HALF_CHARACTER, find_half
 from .job_request_builder import HomogeneousTexts, JobRequest, size_of, texts_of
 from .transport import Transport
 
