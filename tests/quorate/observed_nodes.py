@@ -176,7 +176,7 @@ class ObservedWorker(SimulatedWorker):
 
     def __init__(self, world: World, process: Process, app: Scheduler, **options: Any) -> None:
         Worker.__init__(self, app, **options)
-        self.process, self._turns = process, world.cluster.turns
+        self.process, self._thread_scheduler = process, world.cluster.turns
 
 
 class ObservedCluster(Traffic):
