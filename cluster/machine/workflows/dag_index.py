@@ -63,14 +63,9 @@ def _entries(plans: Sequence[StepPlan], owners: Sequence[int]) -> dict[int, tupl
         if owner != NOBODY:
             around[place] = (*around.get(owner, ()), owner)
     for place, sub_workflows in around.items():
-        before = {
-            sub_workflow
-            for edge in plans[place].after
-            for sub_workflow in around.get(edge.step, ())
-        }
-        for sub_workflow in sub_workflows:
-            if sub_workflow not in before:
-                first[sub_workflow] = min(first.get(sub_workflow, place), place)
+        before = [around.get(edge.step, ()) for edge in plans[place].after]
+        for sub_workflow in set(sub_workflows).difference(*before):
+            first[sub_workflow] = min(first.get(sub_workflow, place), place)
     for place, sub_workflows in around.items():
         entries = tuple(e for sub_workflow in sub_workflows if (e := first[sub_workflow]) != place)
         if entries:
