@@ -82,7 +82,7 @@ def test_a_pickle_with_an_old_name_loads() -> None:
 def test_stored_names_are_the_released_ones() -> None:
     from quorate.application.durable.exception_field_encoding import class_at, place_of
     from quorate.celery.exceptions import Ignore
-    from quorate.contrib.celery.custom_state_storage import error_fields, error_from
+    from quorate.contrib.celery.states_beyond_job_status import error_fields, error_from
 
     assert place_of(Ignore) == "quorate.celery.exceptions:Ignore"
     assert class_at("quorate.celery.exceptions:Ignore") is Ignore

@@ -26,9 +26,9 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.output_limits import TOO_LARGE, Outputs
 from cluster.api.jobs.request_to_job_groups import ms
-from cluster.api.workers.attempt_cpu_and_memory import measure_end
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, cut_log
 from cluster.api.workers.list_and_drain_routes import parse_own, unknown_worker
+from cluster.api.workers.record_cpu_and_memory import measure_end
 from cluster.machine import views
 from cluster.machine.durable.stop_child_with_compensation import may_finish
 from cluster.machine.jobs import lifecycle

@@ -14,8 +14,8 @@ from cluster.actors.workers.completion_merging import Report
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.output_limits import Fault, Outputs, fault_of
 from cluster.api.workers import frame_codec
-from cluster.api.workers.attempt_cpu_and_memory import StreamMeasures
 from cluster.api.workers.frame_codec import Results
+from cluster.api.workers.record_cpu_and_memory import StreamMeasures
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Ack
 from quorate.wire.frames.from_worker import Completed, Failed, Held, Released

@@ -29,9 +29,9 @@ from cluster.api.jobs.lookup_and_listing import parse_worker_id
 from cluster.api.jobs.output_limits import Outputs
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.api.workers import frame_codec
-from cluster.api.workers.attempt_cpu_and_memory import StreamMeasures
 from cluster.api.workers.frame_codec import BadFrame, Results
 from cluster.api.workers.frame_queue import FrameQueue
+from cluster.api.workers.record_cpu_and_memory import StreamMeasures
 from cluster.api.workers.result_commits import ReportIntake
 from cluster.machine.durable.stop_child_with_compensation import may_finish
 from cluster.machine.feature_level_support import COMMAND_LEVELS

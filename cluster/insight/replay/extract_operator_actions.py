@@ -228,7 +228,8 @@ def _holders(state: State, thing: NamedResource) -> Iterator[NamedResource]:
 
 
 def _templates(state: State, thing: NamedResource) -> Iterator[NamedResource]:
-    """Yields the templates of `thing`'s jobs, with and without the tenant, which tags omit."""
+    """Yields the templates that the jobs of a queue or task (`thing`) name in their tags. A tag
+    omits the tenant, so each name is yielded with and without the tenant's prefix."""
     for spec in islice(state.tables.specs, SPECS_SCANNED_MAX):
         if thing.has(spec):
             tenant, dot, _ = spec.queue.partition(".")

@@ -1448,7 +1448,8 @@ class Function:
 
 
 class _NotStuck(Exception):
-    """Something may still cancel a call that waits for its recorded cut-off."""
+    """Tells a replayed call to keep waiting for the cancellation that an earlier attempt recorded,
+    because work that is still running may cause it."""
 
 
 class _Call(msgspec.Struct, eq=False):

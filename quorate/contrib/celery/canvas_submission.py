@@ -30,7 +30,6 @@ from . import states
 from . import task_ids as ids
 from .canvas import LINKS, Signature, chain, chord, group, listed, signature
 from .canvas_to_steps import Plan
-from .custom_state_storage import Store
 from .exceptions import OperationalError
 from .job_request_builder import after_publish, internal_options, job_of, options_of, request_of
 from .request import (
@@ -46,6 +45,7 @@ from .request import (
 )
 from .result import AsyncResult, GroupResult
 from .serialization import decode
+from .states_beyond_job_status import Store
 from .utils import uuid
 
 if TYPE_CHECKING:

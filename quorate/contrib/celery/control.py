@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from .canvas import MAP
-from .custom_state_storage import Store
 from .request import STATE, Message
 from .serialization import decode
 from .states import REVOKED
+from .states_beyond_job_status import Store
 from .task_ids import task_id_of, task_tag
 
 if TYPE_CHECKING:

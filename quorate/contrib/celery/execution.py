@@ -28,8 +28,8 @@ from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
 from ...extend import ThreadCall
 from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
 from . import canvas_to_steps as plans
-from . import custom_state_storage as records
 from . import internal_canvas_jobs, signals, states
+from . import states_beyond_job_status as records
 from . import task_ids as ids
 from .canvas_submission import WorkerSender, is_temporary
 from .conf import SOFT_TIME_LIMIT_FLAG

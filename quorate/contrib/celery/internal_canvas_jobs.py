@@ -22,15 +22,15 @@ import msgspec
 from ...clients.response_types import EndedJob, JobView
 from ...errors import QuorateError, RetryLater
 from . import canvas_to_steps as plans
-from . import custom_state_storage as records
 from . import signals, states, task_revoked_signal
+from . import states_beyond_job_status as records
 from . import task_ids as ids
 from .canvas import Signature, listed, signature
 from .canvas_submission import WorkerSender, is_temporary
-from .custom_state_storage import State, Store
 from .exceptions import ChordError, OperationalError
 from .request import ACCUMULATE, CHORD_UNLOCK, ON_FAILURE, STATE, Member, Message, Request
 from .serialization import decode
+from .states_beyond_job_status import State, Store
 
 if TYPE_CHECKING:
     from .app import Celery

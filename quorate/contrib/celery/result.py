@@ -357,7 +357,7 @@ class GroupResult(ResultSet):
 
     def _store(self, value: Any) -> None:
         from .app import current_application
-        from .custom_state_storage import Store
+        from .states_beyond_job_status import Store
 
         store = Store(self.app or current_application())
         store.run(store.write([f"group:{self.id}"], {"result": value}))
@@ -366,7 +366,7 @@ class GroupResult(ResultSet):
     def restore(cls, id: str, backend: Any = None, app: Celery | None = None) -> Any:
         """Returns None for a group that was not saved."""
         from .app import current_application
-        from .custom_state_storage import Store
+        from .states_beyond_job_status import Store
 
         app = app or cls._default_app
         store = Store(app or current_application())

@@ -1,7 +1,7 @@
 """Finds the job or record that decides the state of a task, and translates it into Celery's terms.
 
-`task_ids.py` explains how a task id leads to a job, and `custom_state_storage.py` where states are
-stored.
+`task_ids.py` explains how a task id leads to a job, and `states_beyond_job_status.py` where states
+are stored.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ import msgspec
 from ...clients.response_types import JobView
 from ...clients.sync import LoopThread
 from ...errors import AccessDenied, Conflict, NotFound, ResultTimeout
-from . import custom_state_storage as records
 from . import states, update_state
+from . import states_beyond_job_status as records
 from . import task_ids as ids
-from .custom_state_storage import MOVED, State, Store
 from .exceptions import TaskRevokedError
 from .request import STATE, ending
 from .serialization import decode
+from .states_beyond_job_status import MOVED, State, Store
 
 if TYPE_CHECKING:
     from .app import Celery

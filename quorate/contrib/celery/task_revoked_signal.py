@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from ...clients.response_types import EndedJob
 from . import signals, states
 from . import task_ids as ids
-from .custom_state_storage import Store
 from .request import Request
 from .serialization import decode
+from .states_beyond_job_status import Store
 
 if TYPE_CHECKING:
     from .app import Celery

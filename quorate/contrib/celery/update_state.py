@@ -9,8 +9,8 @@ import msgspec
 
 from ...errors import QuorateError
 from ...wire.parsing.size_limits import PROGRESS_CHARS_MAX
-from .custom_state_storage import state_of
 from .exceptions import OperationalError
+from .states_beyond_job_status import state_of
 
 if TYPE_CHECKING:
     from .canvas_submission import WorkerSender

@@ -397,7 +397,9 @@ class _Simulation:
             self._ends[max(int(last), step) + delay].append(part)
 
     def _need(self, part: int, kind: int, jobs: int, due: float) -> None:
-        """Bound a part's end by its total work over all slots, since a step starts jobs at once."""
+        """Set the earliest time at which a group of jobs (a part) can end: its due time, plus its
+        total run time divided by the slots. A time step starts all its jobs at once, so the
+        simulation alone would end the part too early."""
         if part >= 0 and self._outlook.parts[part].is_prompt:
             line = self._lines[kind]
             slots = sum(self._slots[each] for each in line.kind.pools)
