@@ -53,7 +53,7 @@ WITH_PROCESSES = $(shell grep -rl --include='test_*.py' 'mark\.e2e' tests)
 # PARTS=1 runs them one after another, which is slower but gives each test more CPU time.
 PARTS ?= 3
 test: style  ## make check, and all tests except those of make nightly
-	@echo "Running the checks and the tests. This takes about ten minutes on two cores."
+	@echo "Running the checks and the tests. This takes 10 to 16 minutes on two cores."
 	@$(MAKE) --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync) check test-in-process test-e2e
 
 # A third worker keeps both cores busy while a test waits for a timeout.
