@@ -28,7 +28,7 @@ from bench import machine, past
 from bench.harness import QUIET, batch_body, post_batch
 from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster, NodeChild, shown_key
-from cluster.history import hourly_and_daily_totals, totals_writer
+from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec
 from cluster.history.hourly_and_daily_totals import CHUNKS_PER_WRITE, DAY_MS
 from cluster.history.schema import transaction
@@ -89,7 +89,7 @@ def sum_up(path: Path) -> None:
     for found in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
-                totals_writer.write_totals(store.db, *found)
+                hourly_and_daily_totals.write_totals(store.db, *found)
                 if found[1] == chunks // DAYS:
                     past.repeat_day(store.db, first_ms - first_ms % DAY_MS)
                     break

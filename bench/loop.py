@@ -35,7 +35,7 @@ from bench.extremes import Ask, asks, preparation
 from bench.hosts import Hosts
 from bench.paths import odd_queries, path_of
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
-from cluster.api.http.validation_hints import most_items
+from cluster.api.http.request_body_decoding import most_items
 from cluster.api.route_table import TABLE
 from cluster.main import GC_THRESHOLDS
 from quorate.node import Node, Settings

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from msgspec import msgpack
 
-from cluster.history import hourly_and_daily_totals, totals_writer
+from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec, inverted_index, search_skip_hashes
 from cluster.history.chunks.chunk_codec import Chunk, Values
 from cluster.history.chunks.inserts import Inserts
@@ -114,7 +114,7 @@ def sum_up(path: Path) -> None:
     for found in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
-                totals_writer.write_totals(store.db, *found)
+                hourly_and_daily_totals.write_totals(store.db, *found)
                 if _repeat_day(store.db):
                     break
     db, ids = store.db, store.db.execute("SELECT id FROM chunk ORDER BY id").fetchall()

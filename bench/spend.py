@@ -37,7 +37,7 @@ GROUPS = (
     ("propose", r"cluster/actors/proposals/"),
     ("book results", r"cluster/actors/workers/"),
     ("worker socket", r"cluster/api/workers/"),
-    ("other duties", r"cluster/actors/|cluster/clock/"),
+    ("other duties", r"cluster/actors/|cluster/clock\.py"),
     ("HTTP: decode and group", r"cluster/api/(jobs/|http/request_body_decoding)"),
     ("HTTP", r"cluster/api/|aiohttp/web"),
     (

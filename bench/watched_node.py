@@ -22,7 +22,7 @@ from pathlib import Path
 import cluster.main
 from cluster.api.jobs import write_route_helpers
 from cluster.api.undo import undo_routes
-from cluster.vitals.stack_dumps import stack_line
+from cluster.vitals.event_loop_watchdog import stack_line
 
 TICK_S = 0.005
 TOLD_MS = 15  # what takes less is not written down

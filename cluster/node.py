@@ -26,8 +26,7 @@ from cluster.actors.history.member_removal_check import RemovalCheck
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.actors.maintenance import backup_scheduler_of
 from cluster.actors.maintenance.backup_destination_check import require_places
-from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
-from cluster.actors.maintenance.dead_letter_step_pruner import DeadStepPruner
+from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner, DeadStepPruner
 from cluster.actors.maintenance.feature_level_upgrader import Upgrader
 from cluster.actors.maintenance.missing_leader_logging import LeaderWatch
 from cluster.actors.maintenance.standby_region_monitor import RegionWatch

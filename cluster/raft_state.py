@@ -44,7 +44,7 @@ from cluster.machine.feature_level_support import (
     Support,
     refusal,
 )
-from cluster.machine.incarnation.counter_values_after_restore import after_failover, opening
+from cluster.machine.ids_after_restore import after_failover, opening
 from cluster.machine.state import State
 from cluster.step_result_spilling import StepStore
 

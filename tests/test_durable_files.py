@@ -14,7 +14,7 @@ import pytest
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import KeptLog, read_entries
 from cluster.backup.object_store import Store
-from cluster.history import corrupt_chunk_quarantine as damage
+from cluster.history import corruption_recovery as damage
 from cluster.history.sqlite_store import Store as HistoryStore
 from quorate.cli import main
 from quorate.clients.resources.backups import Backups

@@ -18,8 +18,7 @@ from random import Random
 
 import msgspec
 
-from cluster.cells.directory_diff import SyncAnswer, SyncRequest
-from cluster.cells.directory_replication import Publisher, Subscriber
+from cluster.cells.directory_replication import Publisher, Subscriber, SyncAnswer, SyncRequest
 from cluster.machine import cells as tables
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess, RevokeKey

@@ -49,7 +49,7 @@ from cluster.actors.alerts import evaluator
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import WorkerSpec
-from cluster.machine.workflows import map_item_payloads as items
+from cluster.machine.workflows import advancing as items
 from quorate.testing.simulation.clock import TrueTime
 from quorate.testing.simulation.ledger import Ledger
 from quorate.testing.simulation.loop import VirtualLoop, close

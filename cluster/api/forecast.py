@@ -24,8 +24,7 @@ from cluster.insight.forecast.forked_forecast_runner import (
     ForecastParameters,
     Forecasts,
 )
-from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, RunResult
-from cluster.insight.forecast.uncertainty_warnings import COMING
+from cluster.insight.forecast.run_simulation import COMING, ForecastResult, QueueResult, RunResult
 from cluster.insight.forecast.worker_pools import RequestedSize, UnknownPoolError, Viewer
 from cluster.machine.access.tenant_task_names import named
 from quorate.wire import forecast as wire

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.api.access.error_redaction import shown_error
+from cluster.api.access.payload_redaction import shown_error
 from cluster.api.access.queue_scope import unique_key_of
 from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.jobs.unique_key_format import shown_key

@@ -21,8 +21,7 @@ from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
-from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts
-from cluster.api.jobs.many.selection import live_by_filter
+from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts, live_by_filter
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.limits import More, limit_command, set_limit
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX

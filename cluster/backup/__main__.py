@@ -18,20 +18,19 @@ import msgspec
 
 from cluster.clock import SystemClock
 from cluster.machine.feature_level_support import ISOLATION
-from cluster.machine.incarnation.counter_values_after_restore import TOKEN_MAX
+from cluster.machine.ids_after_restore import TOKEN_MAX
 from cluster.settings import Settings, SettingsError, without_credentials
 from quorate.wire.parsing.timestamps import parse_moment
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .archived_log_coverage import reach
-from .detach_restored_state import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, allows_fencing
 from .errors import BackupError
 from .listing import chosen, earlier_backup_with_more_history, folder_of, has_log, listed
 from .log_archive import Target, utc
 from .manifest import Manifest
 from .object_store import fetched, fetched_log, is_address
 from .open_compressed_backup import open_bundle
-from .restore import Restored, restore, verify
+from .restore import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, Restored, allows_fencing, restore, verify
 from .tar_format import Bundle
 
 CLOCK_TOLERANCE_MS = 60_000

@@ -2,7 +2,7 @@
 
     <folder>/<cluster id>/full-<index>-<created ms>.tar
     <folder>/<cluster id>/log-<first index>-<writer id>.kept
-    <folder>/<cluster id>/life.json         the owner, see `one_incarnation_per_folder.py`
+    <folder>/<cluster id>/life.json         the owner, see `FolderOwner`
 
 A restored cluster has a new id, so it never writes among the files of the original cluster.
 """
@@ -12,13 +12,20 @@ from __future__ import annotations
 import contextlib
 import re
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO, Protocol
+
+import msgspec
+
+from cluster.history.transfer.gaps import between, without
 
 from .atomic_files import PART, make_folder, replace_file
-from .history_coverage import HistoryRangeCache
+from .errors import BackupError
 from .log_archive import kept_files, last_index, needed
-from .one_incarnation_per_folder import MARK
+from .manifest import Manifest
+from .open_compressed_backup import manifest_of
 
 # A file that was not modified for this long may have been abandoned by its writer.
 LEFT_S = 3_600.0
@@ -48,14 +55,14 @@ class BackupFolder:
     def mark(self) -> bytes | None:
         """Return the contents of the owner file, or None if there is none. Raises OSError."""
         try:
-            return (self.folder / MARK).read_bytes()
+            return (self.folder / OWNER_FILE).read_bytes()
         except FileNotFoundError:
             return None
 
     def put_mark(self, data: bytes) -> None:
         """Write the owner file. Raises OSError."""
         make_folder(self.folder)
-        replace_file(self.folder / MARK, [data])
+        replace_file(self.folder / OWNER_FILE, [data])
 
     def reach(self, *, exact: bool) -> int:
         """Return the highest log index in the folder, or 0 if it is empty. Unless `exact`, this
@@ -112,3 +119,119 @@ def _is_abandoned(path: Path, oldest: int) -> bool:
 
 def _is_idle(path: Path) -> bool:
     return time.time() - path.stat().st_mtime > LEFT_S
+
+
+# -- history coverage ------------------------------------------------------------------------------
+# Tracks which finished jobs each full backup contains, for retention.
+#
+# A node with an incomplete history also writes backups, so an old backup may hold jobs that newer
+# ones lack. Such a backup must not be deleted.
+
+IndexRanges = list[tuple[int, int]]
+
+
+class HistoryRangeCache:
+    """Caches the history ranges of the backups in one location, which never change, by file
+    name."""
+
+    def __init__(self, open_it: Callable[[str], BinaryIO]) -> None:
+        self._open = open_it
+        self._known: dict[str, IndexRanges | None] = {}
+
+    def of(self, name: str) -> IndexRanges | None:
+        """Return the (first, last) log index ranges whose finished jobs a backup contains, or None
+        if it has no history. Errors from `open_it` propagate."""
+        if name not in self._known:
+            with self._open(name) as file:
+                try:
+                    self._known[name] = covered_ranges(manifest_of(file))
+                except ValueError:  # A damaged backup is not worth keeping.
+                    self._known[name] = []
+        return self._known[name]
+
+    def spared(self, names: Sequence[str], keep: int) -> set[str]:
+        """Return the backups, other than the last `keep`, with finished jobs that no later one
+        has."""
+        gone, left = names[:-keep], names[-keep:]
+        # If the newest backup has no history, the operator no longer wants old history either.
+        if not gone or self.of(left[-1]) is None:
+            return set()
+        has = [stretch for name in left for stretch in self.of(name) or ()]
+        found = set()
+        for name in reversed(gone):
+            own = self.of(name) or []
+            if without(own, has):
+                found.add(name)
+                has += own
+        return found
+
+
+def covered_ranges(manifest: Manifest) -> IndexRanges | None:
+    """Return the log index ranges that a backup's history covers, or None if it has no history."""
+    if not manifest.has_history:
+        return None
+    return [*between(manifest.index, manifest.history_lacks or ())]
+
+
+# -- one incarnation per folder --------------------------------------------------------------------
+# Ensures that a backup folder is used by only one incarnation of a cluster.
+#
+# The cluster id comes from the addresses and the secret. A cluster restarted with empty data
+# folders therefore has the same id and backup folder as the lost one. It would mix its files with
+# those needed for a restore, and its retention would delete them. To prevent that, an owner file
+# (the "mark") lists the data folder ids of the cluster that uses the folder. A cluster knows the
+# folder ids of all its current and former members, so it can recognize its own mark.
+
+OWNER_FILE = "life.json"
+
+
+class FolderOwner(msgspec.Struct, frozen=True):
+    """The data folder ids of a cluster's current and former members, at membership `epoch`."""
+
+    epoch: int
+    folders: tuple[str, ...]
+
+    def knows(self, mark: FolderOwner) -> bool:
+        """Return whether this is the cluster that wrote `mark`. A cluster remembers only 64 removed
+        members, but the mark is updated long before that matters."""
+        return set(mark.folders) <= set(self.folders)
+
+    def has_news_for(self, mark: FolderOwner | None) -> bool:
+        return mark is None or (mark.epoch < self.epoch and mark.folders != self.folders)
+
+
+class MarkedFolder(Protocol):
+    """A backup folder with an owner file, on disk or in an object store. All methods block."""
+
+    @property
+    def where(self) -> str: ...
+    def mark(self) -> bytes | None: ...
+    def put_mark(self, data: bytes) -> None: ...
+    def reach(self, *, exact: bool) -> int: ...
+
+
+def encode_owner(owner: FolderOwner) -> bytes:
+    return msgspec.json.encode(owner) + b"\n"
+
+
+def decode_owner(data: bytes, where: str) -> FolderOwner:
+    """Parse an owner file. Raises BackupError if it is unreadable, as the owner is then unknown."""
+    try:
+        return msgspec.json.decode(data, type=FolderOwner)
+    except msgspec.DecodeError as error:
+        raise BackupError(
+            f"the backup folder's owner file {OWNER_FILE} in {where} is unreadable: {error}"
+        ) from error
+
+
+def ownership_refusal(mark: FolderOwner | None, reach: int, own: FolderOwner, applied: int) -> str:
+    """Return why a backup folder cannot belong to the cluster `own`, or "" if it can.
+
+    `mark` is the folder's owner, if any, and `reach` is its highest log index. `applied` is the
+    cluster's applied index.
+    """
+    if mark is not None and not own.knows(mark):
+        return "they were written by nodes with other data folders"
+    if reach > applied:
+        return f"they reach log index {reach}, but this cluster is only at {applied}"
+    return ""

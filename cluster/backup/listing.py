@@ -17,13 +17,11 @@ from cluster.history.transfer.gaps import without
 
 from .atomic_files import PART
 from .errors import BackupError
-from .history_coverage import held
-from .layout_and_retention import FULL
+from .layout_and_retention import FULL, OWNER_FILE, covered_ranges
 from .log_archive import COPY as LOG
 from .log_archive import utc
 from .manifest import MANIFEST, Manifest, decode_manifest
 from .object_store import Store, is_address, reason
-from .one_incarnation_per_folder import MARK
 from .open_compressed_backup import manifest_of, open_plain
 
 # In a store, only objects with these suffixes are opened.
@@ -106,7 +104,7 @@ def _backup_in(
     if match is not None:
         yield ListedBackup(at, name, int(match[1]), int(match[2]), size)
         return
-    if LOG.search(name) or name == MARK or name.endswith(PART):
+    if LOG.search(name) or name == OWNER_FILE or name.endswith(PART):
         return
     try:
         with open_it() as file:
@@ -164,14 +162,14 @@ def earlier_backup_with_more_history(
 ) -> ListedBackup | None:
     """Return the newest earlier backup in the same folder that has finished jobs that `choice`
     lacks, or None."""
-    has = held(manifest) or []
+    has = covered_ranges(manifest) or []
     store = Store(choice.folder) if is_address(choice.folder) else None
     for one in reversed(listed(choice.folder)):
         if one.folder != choice.folder or one.index >= choice.index:
             continue
         try:
             with open_plain(Path(one.at)) if store is None else store.open(one.name) as file:
-                if without(held(manifest_of(file)) or [], has):
+                if without(covered_ranges(manifest_of(file)) or [], has):
                     return one
         except Exception:  # Skip backups that are damaged or unreachable.
             continue

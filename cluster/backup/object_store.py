@@ -25,11 +25,9 @@ from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
 
 from .atomic_files import PART, final_name, make_folder, part_name, replace_file
 from .errors import BackupError
-from .history_coverage import HistoryRangeCache
-from .layout_and_retention import FULL
+from .layout_and_retention import FULL, OWNER_FILE, HistoryRangeCache
 from .log_archive import COPY, last_index
 from .log_archive import NAME as LOG
-from .one_incarnation_per_folder import MARK
 from .tar_format import CHUNK_BYTES
 from .writable_check import require_folder
 
@@ -111,7 +109,7 @@ class Store:
         """Return the contents of the owner file, or None if there is none."""
         self._files.invalidate_cache()
         try:
-            found: bytes = self._files.cat_file(f"{self._root}/{MARK}")
+            found: bytes = self._files.cat_file(f"{self._root}/{OWNER_FILE}")
         except FileNotFoundError:
             return None
         return found
@@ -120,9 +118,9 @@ class Store:
         """Write the owner file. Raises BackupError if the bucket does not exist."""
         with self._place():
             if self._is_folder:
-                replace_file(Path(f"{self._root}/{MARK}"), [data])
+                replace_file(Path(f"{self._root}/{OWNER_FILE}"), [data])
             else:
-                self._files.pipe_file(f"{self._root}/{MARK}", data)
+                self._files.pipe_file(f"{self._root}/{OWNER_FILE}", data)
 
     @contextlib.contextmanager
     def _place(self) -> Iterator[None]:

@@ -4,11 +4,9 @@ A cell is an ordinary cluster, and every tenant lives in exactly one cell. No jo
 crosses cells, so cells share no bottleneck. The cell `home` manages the directory: the list of
 cells, the placement of tenants, the API keys and the sign-ons (`cluster.machine.cells`).
 
-* `directory_diff` compares two copies of the directory by checksums. It does no I/O.
 * `directory_replication` lets each cell's leader long-poll `home` and commit the differences to its
   own log. Every cell thus authenticates and routes by itself, also while `home` is down.
-* `target_cell_lookup` decides which cell a request concerns, and `router` forwards the request
-  there.
+* `router` decides which cell a request concerns, and forwards the request there.
 * `peer_cell_client` chooses a node of another cell, and sends requests to it.
 * `node_integration` connects these parts, and keeps a restored cell idle until its directory is
   current.

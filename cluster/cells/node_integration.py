@@ -23,12 +23,16 @@ from cluster.api.access.principals import Keyring, Principal, credential_in
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_of
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.cells.directory_diff import SyncAnswer, SyncRequest
-from cluster.cells.directory_replication import ABSENT_SECONDS, Publisher, Subscriber
+from cluster.cells.directory_replication import (
+    ABSENT_SECONDS,
+    Publisher,
+    Subscriber,
+    SyncAnswer,
+    SyncRequest,
+)
 from cluster.cells.peer_cell_client import Peers, own_urls
-from cluster.cells.router import ROUTED_TO, Router
+from cluster.cells.router import ROUTED_TO, TENANT, Router, changes_directory, is_about_cluster
 from cluster.cells.split_coordinator import Splitter
-from cluster.cells.target_cell_lookup import TENANT, changes_directory, is_about_cluster
 from cluster.machine import cells as tables
 from cluster.machine.base.named_resources import NamedRows
 from cluster.machine.base.yielding_generators import Steps

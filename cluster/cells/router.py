@@ -7,12 +7,18 @@ request, but cannot make the wrong cell apply it.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from collections.abc import Iterator
+from typing import Annotated, Any
 
 import aiohttp
+import msgspec
 from aiohttp import web
+from msgspec import Meta, Struct
 from multidict import CIMultiDict
 
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
@@ -28,12 +34,13 @@ from cluster.api.http.forwarding import (
     send_on,
 )
 from cluster.api.http.minimal_http import INDEX_HEADER
+from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
 from cluster.api.http.worker_websocket_relay import ASKED, relay
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.peer_cell_client import Peers, unreachable
-from cluster.cells.target_cell_lookup import TENANT, targets_of
 from cluster.machine import cells as tables
-from cluster.machine.cells import HOME
+from cluster.machine.cells import HOME, RANGE_BITS
+from cluster.machine.state import State
 from quorate.wire.cluster import CELL_HEADER
 
 ROUTED_TO = "X-Quorate-Routed-To"  # Each node that forwards a request adds the target cell.
@@ -176,3 +183,247 @@ def _headers(request: web.Request, cell: str) -> CIMultiDict[str]:
     headers.popall(FORWARDED_BY, None)  # Each cell counts the hops to its leader by itself.
     headers.add(ROUTED_TO, cell)
     return headers
+
+
+# -- target cell lookup ----------------------------------------------------------------------------
+# Decides which cell a request concerns.
+#
+# A tenant's key always leads to the tenant's cell. For other callers, each name and id in the
+# request allows one cell or a few, and the request goes to a cell that all of them allow:
+#
+# * A name with a tenant's prefix, such as `red.mail`, allows that tenant's cell.
+# * Any other name allows the caller's cell, which is `home` unless the key ends with `@cell`.
+# * An id allows the cell that issued it, and the cells that were split from that cell.
+#
+# If no cell remains, the request would span cells and is refused.
+
+# These routes read or change the directory.
+OF_HOME = ("/v1/keys", "/v1/sign-on", "/v1/access/", "/v1/placements")
+CELL = "/v1/cells/{name}"
+SPLIT = "/v1/cells/{name}/split"
+TENANT = "/v1/tenants/{name}"
+# These routes are about the cluster that receives the request.
+OF_CLUSTER = ("/v1/cluster", "/v1/debug", "/metrics", "/v1/cells")
+# Clients and workers find their nodes through these routes.
+DISCOVERY = ("/v1/cluster", "/v1/cluster/members")
+# The names in these paths never have a tenant's prefix.
+UNPREFIXED = ("/v1/tasks/", "/v1/calendars/")
+ID_PARAMETERS = ("job_id", "workflow_id", "question_id", "undo_id", "incident_id", "worker_id")
+# The bodies of these routes define jobs, and a job without a queue goes to the default queue.
+DEFINES_JOBS = (
+    *("/jobs", "/v1/jobs", "/v1/jobs/batch", "/v1/workflows", "/v1/schedules"),
+    *("/v1/schedules/{schedule_id}", "/v1/hooks/{name}", "/v1/rules/{name}"),
+)
+# The bodies of these routes may name queues, locks or jobs.
+NAMES_IN_BODY = (
+    *DEFINES_JOBS,
+    *("/v1/dlq", "/v1/messages", "/v1/workers", "/v1/tasks", "/v1/steps"),
+)
+ITEMS_MAX = 100_000
+_ID = re.compile(r"[a-z]?([0-9]{1,19})(?:-|\Z)")
+
+Scalar = str | int | float | bool | None
+
+
+class Names(Struct, gc=False):
+    """The fields of any request body that tie it to a cell. The decoder skips payloads. A value of
+    the wrong type is accepted here, because the route's handler reports it."""
+
+    name: Any = None
+    command: Any = None
+    queue: Any = None
+    queues: Any = None
+    locks: Any = None
+    keys: Any = None
+    id: Any = None
+    ids: Any = None
+    job_id: Any = None
+    job_ids: Any = None
+    depends_on: Any = None
+    job: Part = None
+    jobs: Part = None
+    like: Part = None
+    steps: Part = None
+    workflow: Part = None
+    filter: Part = None
+    changes: Part = None
+    on_success: Part = None
+    on_failure: Part = None
+    undo: Part = None
+
+
+Part = Names | Annotated[list[Names | Scalar], Meta(max_length=ITEMS_MAX)] | Scalar
+_json: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Part)
+_msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Part)
+
+
+class Choice:
+    """The cells that are still possible for one request, with the reason."""
+
+    def __init__(self, state: State, default: str) -> None:
+        self._state = state
+        self._default: str | None = default
+        self._by_number: dict[int, list[str]] = {}
+        self.cells: list[str] = []  # Empty as long as nothing restricts the choice.
+        self._reason = ""
+
+    def allow(self, cells: list[str], subject: str) -> None:
+        """Keep only `cells`. Raises ProblemError if none is left."""
+        reason = f"{subject} belongs to the cell {' or '.join(cells)}"
+        left = [cell for cell in self.cells if cell in cells] if self.cells else cells
+        if not left:
+            raise ProblemError(
+                "spans_cells",
+                f"This request would span cells: {self._reason}, but {reason}. Nothing was "
+                "changed. Batches, dependencies, locks and workers stay within one cell, so send "
+                "a separate request for each cell.",
+            )
+        if left != self.cells:
+            self.cells, self._reason = left, reason
+
+    def name(self, kind: str, name: object) -> None:
+        if isinstance(name, str) and name:
+            cell = tables.owner_of(self._state, name) or self._default
+            if cell is not None and self.cells != [cell]:
+                self.allow([cell], f"the {kind} {name!r:.130}")
+
+    def id(self, text: object) -> None:
+        found = _ID.match(str(text)) if isinstance(text, str | int) else None
+        if found is None:
+            return
+        number = int(found[1]) >> RANGE_BITS
+        if number not in self._by_number:
+            self._by_number[number] = self._holders(number)
+        if cells := self._by_number[number]:
+            self.allow(cells, f"the id {found[1]}")
+
+    def follow_id(self, text: str) -> None:
+        """Let an id in the path decide. Names without a prefix then refer to the id's cell."""
+        self.id(text)
+        self._default = None
+
+    def _holders(self, number: int) -> list[str]:
+        """Return the cell with this number and its descendants, without the removed ones."""
+        family: dict[str, bool] = {}
+        for row in sorted(tables.cells(self._state).rows(), key=lambda row: row.number):
+            if row.number == number or row.parent in family:
+                family[row.name] = bool(row.urls)
+        return [name for name, is_active in family.items() if is_active]
+
+    def body(self, part: Part, *, defines_jobs: bool) -> None:
+        """Apply the names and ids in a decoded body."""
+        last = None
+        for each in part if isinstance(part, list) else (part,):
+            if isinstance(each, Names) and each != last:  # The jobs of a batch are mostly alike.
+                self._names(each, defines_jobs=defines_jobs)
+                last = each
+
+    def _names(self, names: Names, *, defines_jobs: bool) -> None:
+        is_job = (names.name or names.command) and not (names.steps or names.workflow)
+        self.name("queue", names.queue or ("default" if defines_jobs and is_job else None))
+        for kind, some in (("queue", names.queues), ("lock", names.locks), ("key", names.keys)):
+            for name in _each(some):
+                self.name(kind, name)
+        for some in (names.job_id, names.job_ids, names.ids, names.depends_on):
+            for job_id in _each(some):
+                self.id(job_id)
+        for part in (
+            *(names.job, names.jobs, names.like, names.steps, names.workflow, names.filter),
+            *(names.changes, names.on_success, names.on_failure, names.undo),
+        ):
+            if part is not None:
+                self.body(part, defines_jobs=defines_jobs)
+
+
+def _each(some: object) -> Iterator[object]:
+    return iter(some if isinstance(some, list | dict) else (some,))
+
+
+def changes_directory(endpoint: Endpoint) -> bool:
+    """Return whether a request to this route may change what the other cells copy from `home`."""
+    is_write = endpoint.method != "GET" or endpoint.path == "/v1/access/return"
+    is_deletion = endpoint.method == "DELETE" and endpoint.path == TENANT
+    return is_deletion or (
+        is_write and (endpoint.path.startswith(OF_HOME) or endpoint.path == CELL)
+    )
+
+
+def is_about_cluster(endpoint: Endpoint) -> bool:
+    """Return whether the route operates a cluster or serves a page, and touches nothing of a
+    tenant."""
+    return endpoint.path.startswith(OF_CLUSTER) or endpoint.path == "/v1/access" or (
+        endpoint.local and endpoint.need.is_open
+    )  # fmt: skip
+
+
+async def targets_of(
+    state: State, request: web.Request, served: EndpointHandler, who: Principal
+) -> list[str]:
+    """Return the cells that may answer a request, in the order in which to try them. Raises
+    ProblemError if the request would span cells."""
+    endpoint, own, default = served.endpoint, tables.own_cell(state), who.cell or HOME
+    path = endpoint.path
+    if (endpoint.local and endpoint.need.is_open) or path in ("/v1/access", "/v1/cells"):
+        return [own]
+    if path.startswith(OF_HOME) or (path == CELL and endpoint.method != "GET"):
+        return [HOME]
+    if endpoint.need.is_open:
+        return _of_open_route(state, request)
+    if who.tenant:
+        cell = tables.cell_of(state, who.tenant)
+        if default != cell and (default, path) != (HOME, "/v1/audit"):
+            raise ProblemError(
+                "forbidden",
+                f"This key's tenant does not live in the cell {default:.40}. Leave out `--cell`, "
+                "and any `@` at the end of the key.",
+            )
+        return [default]
+    if path == SPLIT:
+        source = tables.cells(state).find(request.match_info["name"])
+        return [source.name if source is not None and source.urls else own]
+    if path.startswith(OF_CLUSTER):
+        is_program = path in DISCOVERY and who.role in ("worker", "submitter")
+        return [default if (who.is_pinned or is_program) and path != CELL else own]
+    choice = Choice(state, default)
+    if who.is_pinned:
+        choice.allow([default], "what you address with `--cell` or `@`")
+    _apply_url(state, choice, request, endpoint)
+    if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):
+        served.require_fit(request.content_length or 0)
+        part = _decode(await request.read(), request.headers.get("Content-Type"))
+        if path == "/v1/schedules" and isinstance(part, Names):
+            choice.name("schedule", part.id)
+        choice.body(part, defines_jobs=path in DEFINES_JOBS and not endpoint.changes)
+    return choice.cells or [default]
+
+
+def _of_open_route(state: State, request: web.Request) -> list[str]:
+    """Return the cells that may serve a route that needs no API key. Webhooks, check-ins and answer
+    links carry their own credential, so only the URL counts."""
+    choice = Choice(state, HOME)
+    choice.id(request.match_info.get("link"))
+    owner = tables.owner_of(state, request.match_info.get("name", ""))
+    return choice.cells or ([owner] if owner else [*dict.fromkeys((tables.own_cell(state), HOME))])
+
+
+def _apply_url(state: State, choice: Choice, request: web.Request, endpoint: Endpoint) -> None:
+    given, path = request.match_info, endpoint.path
+    if ids := [given[name] for name in ID_PARAMETERS if name in given]:
+        choice.follow_id(ids[0])
+    elif path.startswith(TENANT):
+        if (tenant := given["name"]) != NO_TENANT:
+            choice.allow([tables.cell_of(state, tenant)], f"the tenant {tenant:.40}")
+    elif not path.startswith(UNPREFIXED):
+        choice.name("name", given.get("name") or given.get("key") or given.get("schedule_id"))
+    choice.name("queue", request.query.get("queue"))
+    choice.name("schedule", request.query.get("schedule_id") or request.query.get("schedule"))
+
+
+def _decode(raw: bytes, content_type: str | None) -> Any:
+    kind = media_type(content_type)
+    try:
+        if kind in MSGPACK_TYPES:
+            return _msgpack.decode(raw)
+        return _json.decode_lines(raw) if kind in NDJSON_TYPES else _json.decode(raw)
+    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        return None  # The handler reports the error, and admits no job for another cell's queue.

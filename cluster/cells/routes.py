@@ -26,7 +26,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.nodes.health import warnings_of
 from cluster.api.pagination import in_slices
-from cluster.cells.directory_diff import SyncRequest
+from cluster.cells.directory_replication import SyncRequest
 from cluster.cells.node_integration import MSGPACK, CellRuntime
 from cluster.cells.peer_cell_client import Peers, own_urls
 from cluster.machine import cells as tables

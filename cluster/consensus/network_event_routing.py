@@ -33,7 +33,7 @@ from .replication.election import Election
 from .replication.follower_appends import Acceptor
 from .replication.linearizable_reads import Reads
 from .replication.replicator import Replicator
-from .snapshots.install import Installer
+from .snapshots.receive_and_install import Installer
 
 # This allows several elections per second for longer than any node could be offline. A faulty node
 # could still leap this far a billion times before terms run out. The limit also keeps

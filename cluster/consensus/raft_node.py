@@ -19,10 +19,9 @@ from .counters import Counters
 from .io_interfaces import Host, HostDisk, HostNetwork, RealHost
 from .log.compacted_log_archive import open_past
 from .log.data_folder_lock_and_checks import DataFolder
-from .log.journal import Journal
+from .log.journal import Journal, LogSpiller, ReadAhead
 from .log.recovery import Recovered, read_journal, settle
 from .log.segments import Batch, SegmentFiles
-from .log.spill_to_disk import LogSpiller, ReadAhead
 from .members.current_configuration import Roster
 from .members.data_folder_identity import Identity, cluster_id_of, cluster_key, new_identity
 from .members.member_list import NOBODY, MemberList, Standing
@@ -47,12 +46,18 @@ from .public_types import (
 )
 from .pysyncobj_patches import now
 from .raft_protocol import Core
-from .replication.commit_announcer import call_after_delay
 from .replication.leadership_transfer import give_way, transfer_leadership
+from .replication.replicator import call_after_delay
 from .safety_guards import Guards
 from .snapshots.file import SnapshotFile
-from .snapshots.install import Installer, align, choose_snapshot, restore_in_background
-from .snapshots.receive import SnapshotReceiver, VerifiedSnapshot
+from .snapshots.receive_and_install import (
+    Installer,
+    SnapshotReceiver,
+    VerifiedSnapshot,
+    align,
+    choose_snapshot,
+    restore_in_background,
+)
 from .snapshots.snapshotter import Snapshotter
 from .snapshots.store import SnapshotStore
 

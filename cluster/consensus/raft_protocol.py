@@ -47,16 +47,14 @@ from .pysyncobj_patches import now, uniform
 from .regions.lease import NO_LEASE
 from .regions.region_coordinator import Regions
 from .replication.applier import COMMAND, Applier
-from .replication.commit_announcer import Announcer, Work
 from .replication.election import Election
 from .replication.follower_appends import Acceptor
 from .replication.linearizable_reads import Reads
 from .replication.proposals import Proposals
-from .replication.replicator import Replicator
+from .replication.replicator import Announcer, Replicator, Work
 from .replication.replies_awaiting_fsync import SendQueue
 from .safety_guards import Guards
-from .snapshots.install import Installer
-from .snapshots.receive import VerifiedSnapshot
+from .snapshots.receive_and_install import Installer, VerifiedSnapshot
 from .snapshots.store import SnapshotStore
 
 logger = logging.getLogger("quorate.consensus.core")

@@ -24,8 +24,89 @@ from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.chunks.weighted_rows_for_aggregation import GROUPING_FIELDS, Ends, WeightedRows
 from cluster.history.record_types import HistoryDamagedError
-from cluster.history.retry_and_arrival_totals import RetryTotals, first_due, tries_of
 from cluster.machine.workers.attempt_cost import PAID_MAX, Spent
+
+# -- retry and arrival totals ----------------------------------------------------------------------
+# Aggregates for retries and arrivals: how often jobs were retried and when they first became
+# due.
+
+FAILED = ("failed", "timeout")  # outcomes that count towards a job's failures
+DUE_STEP_MS = 600_000
+DUE_STEPS_MAX = 300  # the newest: two days
+
+
+class RetryTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Retry totals for `jobs` retried jobs. `attempts` counts their attempts before the last one,
+    and `busy_ms` is the run time of those. `pauses_ms` adds up each job's last backoff."""
+
+    jobs: int = 0
+    attempts: int = 0
+    busy_ms: int = 0
+    pauses_ms: int = 0
+
+    def __add__(self, other: RetryTotals) -> RetryTotals:
+        mine, theirs = map(msgspec.structs.astuple, (self, other))
+        return RetryTotals(*(one + another for one, another in zip(mine, theirs, strict=True)))
+
+
+def tries_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None:
+    """Returns the retry totals of these rows, or None if none was retried. Skips attempts from
+    before a job was revived, which were counted with its earlier outcome."""
+    attempts, last, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
+    since_ms = _came_back_ms(rows, positions)
+    jobs = tries = busy_ms = pauses_ms = 0
+    for each in positions:
+        # Each tuple is a stored `PastAttempt`. A failed job's list includes its last attempt.
+        before = [
+            (started, ended)
+            for number, _, started, ended, *_ in attempts[each]
+            if started and number != last[each] and ended > since_ms.get(each, -1)
+        ]
+        if before:
+            times = rows.times[each]
+            jobs, tries = jobs + times, tries + times * len(before)
+            busy_ms += times * sum(max(ended - started, 0) for started, ended in before)
+            pauses_ms += times * max(due_ms[each] - before[-1][1], 0)
+    found = RetryTotals(jobs, tries, busy_ms, pauses_ms)
+    return None if found == RetryTotals() else found
+
+
+def _came_back_ms(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
+    """Returns the previous finish time of each revived job, by position. Reviving resets
+    `failures`, so such a job has more failed attempts than failures, as does a restarted
+    function."""
+    attempts, failures = rows.column("attempts"), rows.column("failures")
+    some = [
+        each
+        for each in positions
+        if len(attempts[each]) > failures[each]
+        and sum(outcome in FAILED for _, _, _, _, outcome, *_ in attempts[each]) > failures[each]
+    ]
+    if not some:
+        return {}
+    ids, indexes = rows.column("job_id"), rows.column("index")
+    found = rows.earlier_ends([(ids[each], indexes[each]) for each in some])
+    return {each: found.get((ids[each], indexes[each]), -1) for each in some}
+
+
+def first_due(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
+    """Counts these jobs by the DUE_STEP_MS bucket in which they first became due."""
+    due_ms, times = rows.column("run_at_ms"), [rows.times[each] for each in positions]
+    if rows.has("attempts"):  # a retry overwrites the due time, so use the creation time
+        attempts, created_ms = rows.column("attempts"), rows.column("created_ms")
+        first_ms = [created_ms[each] if attempts[each] else due_ms[each] for each in positions]
+    else:
+        first_ms = [due_ms[each] for each in positions]
+    first, last = min(first_ms) // DUE_STEP_MS, max(first_ms) // DUE_STEP_MS
+    if first == last:
+        return {first: sum(times)}
+    found = Counter[int]()
+    for each, jobs in zip(first_ms, times, strict=True):
+        found[each // DUE_STEP_MS] += jobs
+    return {step: found[step] for step in sorted(found)[-DUE_STEPS_MAX:]}
+
+
+# -- totals of finished jobs -----------------------------------------------------------------------
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 HOURS_KEPT = 49
@@ -446,3 +527,109 @@ def _total_of(
     # The count can be negative if this node has an undo but has not yet fetched the outcome that it
     # reverses.
     return Total(max(jobs, 0), ran, busy_ms, waited_ms, longest_ms, _bytes_of(spread))
+
+
+# -- totals writer ---------------------------------------------------------------------------------
+# Adds the aggregates of newly counted chunks to the hourly and daily totals in the file.
+#
+# Each statement reads or writes all its rows at once. sqlite3 releases the GIL for every row and is
+# slow to regain it next to a busy event loop, and meanwhile the history writer would be blocked.
+
+NAMES_MAX = 1_000  # per kind and time bucket; further names are counted together per tenant
+
+_decode_keys = msgspec.json.Decoder(list[tuple[str, str, str, str, int]]).decode
+
+
+def write_totals(
+    db: sqlite3.Connection, counted_to: int, last_id: int, sums: Sums, signed: Signed
+) -> None:
+    """Stores the sums and signatures of the chunks after `counted_to` up to `last_id`, in the open
+    transaction. Does nothing if the progress marker has moved."""
+    changed = db.execute(
+        "UPDATE progress SET counted_to = ? WHERE counted_to = ?", (last_id, counted_to)
+    )
+    if not changed.rowcount:
+        return
+    db.execute("DELETE FROM counted WHERE id <= ?", (last_id,))
+    search_skip_hashes.write(db, signed)
+    steps: dict[tuple[int, int], dict[Key, Total]] = defaultdict(dict)
+    for (hour_ms, key), total in sums.items():
+        bare = msgspec.structs.replace(total, due=None)
+        steps[HOUR_MS, hour_ms][key] = total if key.kind == "task" else bare
+        day = steps[DAY_MS, hour_ms - hour_ms % DAY_MS]
+        day.setdefault(key, Total()).add(bare)
+    for (span_ms, start_ms), found in steps.items():
+        _update_bucket(db, span_ms, start_ms, found)
+    if steps:
+        _expire_hours(db)
+
+
+def _expire_hours(db: sqlite3.Connection) -> None:
+    """Deletes old hourly totals. The search for those of tags covers only two hours, so that it
+    does not scan weeks of task totals. After a longer pause, the rest expires with the tasks."""
+    (last_ms,) = db.execute(
+        "SELECT max(start_ms) FROM total WHERE span_ms = ?", (HOUR_MS,)
+    ).fetchone()
+    tags_ms = last_ms - HOURS_KEPT * HOUR_MS
+    db.execute(
+        "DELETE FROM total WHERE span_ms = ? AND start_ms IN (?, ?) AND kind = 'tag'",
+        (HOUR_MS, tags_ms, tags_ms - HOUR_MS),
+    )
+    db.execute(
+        "DELETE FROM total WHERE span_ms = ? AND start_ms <= ?",
+        (HOUR_MS, last_ms - TASK_HOURS_KEPT * HOUR_MS),
+    )
+
+
+def _update_bucket(
+    db: sqlite3.Connection, span_ms: int, start_ms: int, found: dict[Key, Total]
+) -> None:
+    """Adds `found` to the totals of one time bucket, with one read and one write statement."""
+    texts, numbers = db.execute(
+        "SELECT json_group_array(json_array(kind, queue, name, status, length(numbers))),"
+        " CAST(group_concat(numbers, '') AS BLOB) FROM total WHERE span_ms = ? AND start_ms = ?",
+        (span_ms, start_ms),
+    ).fetchone()
+    known: dict[Key, bytes] = {}
+    at = 0
+    for *parts, size in _decode_keys(texts):
+        known[Key(*parts)] = numbers[at : at + size]
+        at += size
+    places = _KeyLimiter({key[:3] for key in known})
+    changed: dict[Key, Total] = {}
+    for own, total in found.items():
+        key = places.of(own)
+        if key not in changed:
+            changed[key] = _decode(known[key]) if key in known else Total()
+        changed[key].add(total)
+    encoded = [_encode(total) for total in changed.values()]
+    ends = accumulate(map(len, encoded), initial=1)  # SQLite counts from 1
+    rows = [(*key, end, len(each)) for key, end, each in zip(changed, ends, encoded, strict=False)]
+    db.execute(
+        "INSERT OR REPLACE INTO total SELECT ?, ?, json_extract(value, '$[0]'),"
+        " json_extract(value, '$[1]'), json_extract(value, '$[2]'), json_extract(value, '$[3]'),"
+        " substr(?, json_extract(value, '$[4]'), json_extract(value, '$[5]')) FROM json_each(?)",
+        (span_ms, start_ms, b"".join(encoded), msgspec.json.encode(rows).decode()),
+    )
+
+
+class _KeyLimiter:
+    """Limits the number of distinct keys in a time bucket. Beyond NAMES_MAX names, a new name
+    falls under its tenant's overflow key. Beyond as many tenants, it falls under a global
+    overflow key."""
+
+    def __init__(self, known: set[tuple[str, str, str]]) -> None:
+        self._known = known
+        self._counts = Counter((kind, bool(name)) for kind, _, name in known)
+
+    def of(self, key: Key) -> Key:
+        tenant = key.queue[: key.queue.find(".") + 1]
+        for each in (key, Key(key.kind, tenant, "", key.status)):
+            place = each.kind, bool(each.name)
+            if each[:3] in self._known:
+                return each
+            if self._counts[place] < NAMES_MAX:
+                self._known.add(each[:3])
+                self._counts[place] += 1
+                return each
+        return Key(key.kind, "", "", key.status)

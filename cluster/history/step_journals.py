@@ -22,7 +22,7 @@ from cluster.machine.durable.step_journal import Function, encode_with_values
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
-    from cluster.history.reader_threads import Readers
+    from cluster.history.background_writer import Readers
 
 KEPT_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer

@@ -48,7 +48,7 @@ from cluster.machine.time.replicated_timers import (
     in_order,
 )
 from cluster.machine.time.timer_handlers import fire
-from cluster.machine.workflows.pausing import start_held_steps
+from cluster.machine.workflows.submit_pause_cancel_retry import start_held_steps
 
 for _name in (name for resource_type in RESOURCE_TYPES for name in resource_type.reducers):
     import_module(f"cluster.machine.{_name}")

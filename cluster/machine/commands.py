@@ -21,7 +21,6 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from cluster.machine.calendars import DeleteCalendar, PutCalendar
-from cluster.machine.jobs.change_commands import ChangeJob
 from cluster.machine.jobs.commands import (
     AssignJobs,
     AssignMany,
@@ -29,6 +28,7 @@ from cluster.machine.jobs.commands import (
     AssignRun,
     AssignSubmitted,
     CancelJobs,
+    ChangeJob,
     CompleteJobs,
     CompleteMany,
     FailByOutage,
@@ -38,7 +38,7 @@ from cluster.machine.jobs.commands import (
     PostponeJobs,
     ReleaseJobs,
 )
-from cluster.machine.jobs.dead_letters.table import PurgeDead, RetryJobs
+from cluster.machine.jobs.dead_letters import PurgeDead, RetryJobs
 from cluster.machine.jobs.links.commands import SubmitLinked
 from cluster.machine.jobs.storage.submit_commands import (
     FOLLOWING,

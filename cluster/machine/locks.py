@@ -236,7 +236,7 @@ class Locks(Rows[str, Lock]):
 
 def _new_token(state: State) -> int:
     """Return a fencing token that is larger than all earlier ones. A restored cluster has a
-    separate counter (see `incarnation.counter_values_after_restore`). Any other cluster draws from
+    separate counter (see `ids_after_restore`). Any other cluster draws from
     the job id counter."""
     if state.next_token:
         state.next_token += 1

@@ -25,8 +25,7 @@ from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.alerts.channels import Channels
 from cluster.machine.alerts.table import Alerts, Incidents
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
-from cluster.machine.audit.older_entries_per_tenant import AuditShares
-from cluster.machine.audit.trail import Audit
+from cluster.machine.audit.trail import Audit, AuditShares
 from cluster.machine.base.reducer_registry import AnyTable, counted
 from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.calendars import Calendars
@@ -37,7 +36,7 @@ from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import Checkpoints
-from cluster.machine.jobs.dead_letters.table import DeadLetters
+from cluster.machine.jobs.dead_letters import DeadLetters
 from cluster.machine.jobs.description_and_metadata import JobNotes
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKeys

@@ -73,7 +73,7 @@ RESOURCE_TYPE = ResourceType(
     commands=(BeginLife, BeginFencedLife, BeginGeneration),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
     reducers=(
-        "incarnation.advance_ids_and_tokens",
+        "ids_after_restore",
         "time.set_back_reducer",
         "feature_level_upgrade",
     ),

@@ -15,8 +15,7 @@ from cluster.machine.access.api_keys import Keys, Opening
 from cluster.machine.access.tenants import Tenant
 from cluster.machine.audit.trail import Audit
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters.listing import Failure, failures
-from cluster.machine.jobs.dead_letters.table import DeadJob
+from cluster.machine.jobs.dead_letters import DeadJob, Failure, failures
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
 from cluster.machine.jobs.keys.limit_key_table import JobKey

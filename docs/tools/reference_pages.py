@@ -24,7 +24,7 @@ from prometheus_client import CollectorRegistry
 
 import quorate
 from cluster.api.errors import KINDS
-from cluster.projections.gauge_help_and_aliases import EXPLAINED, RENAMED
+from cluster.projections.metrics import EXPLAINED, RENAMED
 from cluster.settings.file_env_and_flags import flag_of, variable_of
 from quorate.cli.command_line import build_parser
 from quorate.integrations import prometheus

@@ -34,9 +34,9 @@ from ..clients.transport import node_list
 from ..errors import TaskDefinitionError
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
-from .callable_adapters import as_function
 from .computed_keys import is_computed
 from .event_rules import DeclaredRule, ReactionOptions, task_started_by
+from .function_signatures import as_function
 from .lifecycle_hooks import Hooks
 from .option_validation import (
     check_function,

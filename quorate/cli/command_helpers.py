@@ -10,14 +10,17 @@ Such a command is one async function, which returns a `Shown`: a callable that p
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+import sys
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .options import Commands, leaf, with_client
-from .output import print_done, print_item, print_rows
+from .options import Commands, UsageError, leaf, with_client
+from .output import complain, print_done, print_item, print_rows, wants_json
 
 if TYPE_CHECKING:
     from ..clients.client import Client
+
 
 Shown = Callable[[argparse.Namespace], None]
 Work = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Shown]]
@@ -54,3 +57,93 @@ def plain(found: Any) -> Any:
     import msgspec
 
     return msgspec.to_builtins(found)
+
+
+# -- abort countdown -------------------------------------------------------------------------------
+# Gives the user a few seconds to abort a destructive command with Ctrl-C.
+#
+# There is no prompt, because a prompt would block a script that was started in a terminal.
+
+COUNTDOWN_SECONDS = 3
+
+
+def yes_option(parser: argparse.ArgumentParser) -> None:
+    """Adds --yes. It deliberately has no environment variable."""
+    parser.add_argument(
+        "--yes",
+        action="store_true",
+        help=f"skip the {COUNTDOWN_SECONDS}-second countdown in which you can abort at a terminal",
+    )
+
+
+def is_watched(args: argparse.Namespace) -> bool:
+    """Returns whether the command is interactive, so that a user could abort it."""
+    return not args.yes and not wants_json(args) and sys.stdin.isatty()
+
+
+def wait_for_abort(what: str) -> bool:
+    """Announces the action and waits. Returns False if the user presses Ctrl-C."""
+    complain(f"about to {what} in {COUNTDOWN_SECONDS} s; press Ctrl-C to abort")
+    try:
+        time.sleep(COUNTDOWN_SECONDS)
+    except KeyboardInterrupt:
+        return False
+    return True
+
+
+# -- continue on item error ------------------------------------------------------------------------
+# Applies an action to several items, reports each failure, and continues with the rest.
+
+
+async def do_each(what: str, names: Sequence[str], act: Callable[[str], Awaitable[None]]) -> int:
+    """Calls `act` for each name, and returns the exit code: 1 if any call failed.
+
+    It stops early only if no node responds, because every remaining call would time out too.
+    """
+    from ..errors import QuorateError, Unavailable
+
+    code = 0
+    for at, name in enumerate(names, 1):
+        try:
+            await act(name)
+        except QuorateError as error:
+            is_over = type(error) is Unavailable and at < len(names)
+            left = f"; not tried: {', '.join(names[at:])}" if is_over else ""
+            complain(f"{what} {name}: {error}{left}")
+            code = 1
+            if is_over:
+                break
+    return code
+
+
+# -- pagination ------------------------------------------------------------------------------------
+# Reads paginated lists from the API.
+
+PAGE = 500  # The largest page that a node returns.
+
+
+async def first_of(
+    client: Client, path: str, filters: Mapping[str, Any], limit: int
+) -> list[dict[str, Any]]:
+    """Returns the first `limit` items of the list at `path`."""
+    items: list[dict[str, Any]] = []
+    cursor: str | None = None
+    if limit < 1:
+        raise UsageError("--limit must be at least 1")
+    while len(items) < limit:
+        params = {**filters, "limit": min(limit - len(items), PAGE), "cursor": cursor}
+        page = await client.transport.json("GET", path, params=params)
+        items += page["items"]
+        cursor = page.get("next_cursor")
+        if not cursor or not page["items"]:
+            break
+    return items[:limit]
+
+
+async def all_of(client: Client, path: str, **params: int) -> list[dict[str, Any]]:
+    """Returns all items of the list at `path`."""
+    from ..clients.pagination import items_of
+    from ..wire.base import Page
+
+    pages = Page[dict[str, Any]]
+    return [item async for item in items_of(client.transport, path, pages, **params)]

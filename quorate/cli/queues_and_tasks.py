@@ -6,8 +6,17 @@ import argparse
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .abort_countdown import is_watched, wait_for_abort, yes_option
-from .command_helpers import Shown, ask, done, item, plain, rows
+from .command_helpers import (
+    Shown,
+    ask,
+    done,
+    is_watched,
+    item,
+    plain,
+    rows,
+    wait_for_abort,
+    yes_option,
+)
 from .generated_crud_commands import add_list, add_show
 from .options import Commands, UsageError, leaf, option, seconds, with_client
 from .output import counted, print_done, wants_json

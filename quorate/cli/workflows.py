@@ -6,10 +6,9 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from .command_helpers import Shown, ask, done, rows
+from .command_helpers import Shown, ask, done, first_of, rows
 from .options import Commands, UsageError, json_value, leaf, option, with_client
 from .output import print_json, wants_json
-from .pagination import first_of
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -27,7 +27,6 @@ from ..errors import NonRetryable, QuorateError, Unavailable
 from ..utils.atomic_files import NewFile, make_folder
 from ..wire.parsing.env_value_cleanup import bare
 from .connection.sync_async_bridge import call_blocking
-from .large_value_file_names import FILE, output_name, payload_name, used_name
 from .payloads import decode_large
 from .upload_file_to_url import is_address, without_credentials
 
@@ -118,7 +117,7 @@ class LargeOutputs:
         addresses = [*map(_address, found)]
         if not self.address:
             for address in addresses:
-                if FILE.fullmatch(address.rpartition("/")[2]):
+                if FILE_NAME.fullmatch(address.rpartition("/")[2]):
                     raise OutputElsewhere(
                         f"{address[:500]} is a large output: set QUORATE_LARGE_OUTPUTS to "
                         "the same address as on the worker that wrote it"
@@ -154,7 +153,7 @@ class LargeOutputs:
 
     def _name(self, address: str) -> str:
         folder, _, name = address.rpartition("/")
-        if folder != self._shown or not FILE.fullmatch(name):
+        if folder != self._shown or not FILE_NAME.fullmatch(name):
             raise OutputRefused(
                 f"the reference to the large output {address[:200]} is refused: references may "
                 "only point to files that workers have written to the configured store, "
@@ -305,7 +304,7 @@ class LargeOutputs:
 def files_in(text: bytes) -> list[str]:
     """Returns the ids of all files that the JSON text references."""
     found = (
-        FILE.fullmatch(_address(each).rpartition("/")[2]) for each in _REFERENCE.finditer(text)
+        FILE_NAME.fullmatch(_address(each).rpartition("/")[2]) for each in _REFERENCE.finditer(text)
     )
     return [name[3] for name in found if name is not None]
 
@@ -390,3 +389,53 @@ def _store_error(what: str, error: Exception) -> QuorateError:
     kind = QuorateError if lasts else Unavailable
     hint = f": {EXTRA}" if isinstance(error, ImportError) else ""
     return kind(f"{what}: {without_credentials(str(error)) or type(error).__name__}{hint}")
+
+
+# -- large value file names ------------------------------------------------------------------------
+# The file names in the store for large payloads and outputs:
+#
+#     17-2-<32 hex digits>.json           the output of attempt 2 of job 17
+#     0-1767225600-<32 hex digits>.json   a payload, written at that time before its job existed
+#     17-0-<32 hex digits>.used           an empty marker: job 17 refers to the file with this id
+#
+# The id starts with a mark of its owner (see `StoreView`), and the rest is random. Earlier releases
+# used fully random ids, and can read these names too.
+
+ID_DIGITS = 32
+FILE_NAME = re.compile(r"([0-9]{1,18})-([0-9]{1,18})-([0-9a-f]{32})\.json")
+_ANY = re.compile(r"([0-9]{1,18})-([0-9]{1,18})-([0-9a-f]{32})\.(json|json\.part|used)")
+
+
+class StoredName(NamedTuple):
+    """A parsed file name. `job` is the job that wrote or uses the file, or 0 for a payload.
+    `written` is the cluster time in seconds at which a payload was stored."""
+
+    file_id: str
+    job: int
+    written: int
+    is_mark: bool
+
+
+def new_id(mark: str = "") -> str:
+    return mark + secrets.token_hex(ID_DIGITS // 2)[len(mark) :]
+
+
+def output_name(job_id: int, attempt: int, mark: str) -> str:
+    return f"{job_id}-{attempt}-{new_id(mark)}.json"
+
+
+def payload_name(now: int, mark: str) -> str:
+    return f"0-{now}-{new_id(mark)}.json"
+
+
+def used_name(job_id: int, file_id: str) -> str:
+    return f"{job_id}-0-{file_id}.used"
+
+
+def parse_file_name(name: str) -> StoredName | None:
+    """Parses a file name, including that of a partial file. Returns None for an unrelated file."""
+    found = _ANY.fullmatch(name)
+    if found is None:
+        return None
+    job, second, file_id, kind = int(found[1]), int(found[2]), found[3], found[4]
+    return StoredName(file_id, job, 0 if job else second, kind == "used")

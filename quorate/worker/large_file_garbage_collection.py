@@ -1,6 +1,6 @@
 """Garbage-collects the files of large payloads and outputs.
 
-A file belongs to the jobs in its name and in its marks (`large_value_file_names`). It is removed
+A file belongs to the jobs in its name and in its marks (see `large_outputs`). It is removed
 when the cluster has forgotten all those jobs and nothing else refers to it. One worker at a time
 sweeps, and it keeps the lock until the next sweep is due. After an error, files stay for the next
 sweep.
@@ -22,8 +22,7 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ..clients.large_outputs import LargeOutputs
-from ..clients.large_value_file_names import parse
+from ..clients.large_outputs import LargeOutputs, parse_file_name
 from ..clients.resources.locks import Locks
 from ..clients.response_types import read
 from ..clients.transport import Transport
@@ -221,7 +220,7 @@ class StoreIndex:
         self._db.executescript(SCHEMA)
 
     def add(self, names: Sequence[str]) -> None:
-        found = ((parse(name), name) for name in names)
+        found = ((parse_file_name(name), name) for name in names)
         rows = (
             (*stored, name)
             for stored, name in found

@@ -13,6 +13,7 @@ import pytest
 from cluster.insight.forecast.model import (
     ENDLESS,
     Answer,
+    Begun,
     JobCohort,
     Kind,
     Limit,
@@ -21,9 +22,9 @@ from cluster.insight.forecast.model import (
     Pool,
     Running,
     Share,
+    last_end,
     run,
 )
-from cluster.insight.forecast.model.completion_time import Begun, last_end
 
 MINUTE_MS, HOUR_MS = 60_000.0, 3_600_000.0
 

@@ -16,8 +16,7 @@ from cluster.insight.forecast.forked_forecast_runner import (
     HistoryInput,
     forecast,
 )
-from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
-from cluster.insight.forecast.worker_pools import RequestedSize
+from cluster.insight.forecast.worker_pools import PoolSizePredictor, RequestedSize
 from cluster.machine.commands import RemoveWorker
 
 ALL = ("*",)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from cluster.actors.time_slicing import SLICE_MS, Slices
-from cluster.clock.clock_interface import ManualClock
+from cluster.clock import ManualClock
 
 
 async def test_the_time_of_others_is_not_that_of_the_calculation() -> None:

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from msgspec import defstruct
 
-from cluster.api.openapi import build_document
-from cluster.api.openapi_schemas import schemas_of
+from cluster.api.openapi import build_document, schemas_of
 from cluster.api.route_table import TABLE
 
 

@@ -15,11 +15,10 @@ from backup_rig import FLAGS, NODE_A, keep, replayed, write_backup
 
 from cluster.backup import BackupError, Manifest, open_bundle
 from cluster.backup.__main__ import main
-from cluster.backup.detach_restored_state import detach
 from cluster.backup.job_history_backup import HistoryRestorer
 from cluster.backup.log_archive import KeptLog
 from cluster.backup.manifest import CHECK, NO_CHECK, STATE, decode_manifest, encode_manifest
-from cluster.backup.restore import load_state
+from cluster.backup.restore import detach, load_state
 from cluster.consensus import ConsensusStartError, new_folder
 from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
 from cluster.consensus.log.file_system_interface import FILES

@@ -12,9 +12,8 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster.backup import BackupError
 from cluster.backup.__main__ import main
-from cluster.backup.layout_and_retention import BackupFolder
+from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder
 from cluster.backup.object_store import Copies, Store
-from cluster.backup.one_incarnation_per_folder import MARK
 
 
 class Buckets(MemoryFileSystem):  # type: ignore[misc]
@@ -81,7 +80,7 @@ def test_what_is_sent_into_a_bucket_needs_no_folder(tmp_path: Path) -> None:
     store.put_mark(b"{}")
     Copies(store).send(shelf_with_a_backup(tmp_path).folder)
     assert store.mark() == b"{}"
-    assert sorted(store.sizes()) == [f"full-{5:020d}-{5000:014d}.tar", MARK]
+    assert sorted(store.sizes()) == [f"full-{5:020d}-{5000:014d}.tar", OWNER_FILE]
     assert Buckets.made == []
 
 

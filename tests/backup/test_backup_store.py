@@ -18,10 +18,9 @@ from cluster.backup import BackupError
 from cluster.backup import object_store as store_module
 from cluster.backup.__main__ import main
 from cluster.backup.atomic_files import part_name, replace_file
-from cluster.backup.layout_and_retention import BackupFolder
+from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder
 from cluster.backup.log_archive import KeptLog, read_entries
 from cluster.backup.object_store import Copies, Store, fetched, fetched_log
-from cluster.backup.one_incarnation_per_folder import MARK
 
 ADDRESS = "memory://bucket/c1"
 
@@ -125,7 +124,7 @@ def test_the_mark_in_a_folder_is_replaced_as_a_whole(tmp_path: Path) -> None:
     """Half a one is nobody's: the cluster would write no more backups."""
     store = Store(f"file://{tmp_path}/there")
     store.put_mark(b"first")
-    path = tmp_path / "there" / MARK
+    path = tmp_path / "there" / OWNER_FILE
     with path.open("rb") as before:
         store.put_mark(b"second")
         assert before.read() == b"first"

@@ -27,7 +27,7 @@ from bench.harness import varied_body
 from bench.tasks import app
 from cluster import Node, Settings
 from cluster.consensus.raft_protocol import Core
-from cluster.consensus.replication.commit_announcer import ANNOUNCE_AFTER_S
+from cluster.consensus.replication.replicator import ANNOUNCE_AFTER_S
 from cluster.machine.effects import Effects
 from quorate.testing import free_port
 from quorate.worker import Worker

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.cells import simulate
-from cluster.cells import directory_diff, directory_replication
+from cluster.cells import directory_replication
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_few_cells_agree_although_every_copy_comes_in_parts(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(directory_diff, "ANSWER_ROWS", 7)
-    monkeypatch.setattr(directory_diff, "COMMAND_ROWS", 3)
+    monkeypatch.setattr(directory_replication, "ANSWER_ROWS", 7)
+    monkeypatch.setattr(directory_replication, "COMMAND_ROWS", 3)
     counts = simulate(seed, cells=5, tenants=100)
     assert counts["jobs"] == 100
     assert all(counts[each] for each in ("lost messages", "cells behind", "confirmed revocations"))

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from cluster.actors.time.peer_clocks import SAMPLE_MS, ClockAnswer, PeerClocks
+from cluster.actors.time.clock_skew_monitor import SAMPLE_MS, ClockAnswer, PeerClocks
 from cluster.clock import GuardedClock, ManualClock
 
 BOUND_MS = 10_000

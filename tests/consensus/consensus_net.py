@@ -27,7 +27,7 @@ from cluster.consensus.network.mesh import Connected, Disconnected, Received
 from cluster.consensus.network.message_format import EMPTY, Append, Blob, Message
 from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.file import file_name, write_content
-from cluster.consensus.snapshots.install import align, choose_snapshot, restore
+from cluster.consensus.snapshots.receive_and_install import align, choose_snapshot, restore
 from cluster.consensus.snapshots.store import SnapshotStore
 
 STEP_S = 0.01

@@ -31,8 +31,7 @@ from cluster.consensus.network.message_format import (
 from cluster.consensus.pysyncobj_adapter import Engine
 from cluster.consensus.raft_protocol import Core
 from cluster.consensus.safety_guards import Guards
-from cluster.consensus.snapshots.install import Installer
-from cluster.consensus.snapshots.receive import SnapshotReceiver
+from cluster.consensus.snapshots.receive_and_install import Installer, SnapshotReceiver
 from cluster.consensus.snapshots.store import SnapshotStore
 
 CLUSTER = b"c" * 16

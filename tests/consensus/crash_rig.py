@@ -23,8 +23,13 @@ from cluster.consensus.members.member_list import first_members
 from cluster.consensus.network.message_format import SnapshotChunk
 from cluster.consensus.safety_guards import Guards
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
-from cluster.consensus.snapshots.install import align, choose_snapshot, restore
-from cluster.consensus.snapshots.receive import SnapshotReceiver, VerifiedSnapshot
+from cluster.consensus.snapshots.receive_and_install import (
+    SnapshotReceiver,
+    VerifiedSnapshot,
+    align,
+    choose_snapshot,
+    restore,
+)
 from cluster.consensus.snapshots.store import SnapshotStore
 
 CLUSTER = b"c" * 16

@@ -16,9 +16,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from cluster.consensus.counters import Counters
-from cluster.consensus.network.handshake import GREETING_BYTES, PROOF_BYTES, Handshake
 from cluster.consensus.network.mesh import Mesh
 from cluster.consensus.network.message_format import Hello
+from cluster.consensus.network.peer_connection import GREETING_BYTES, PROOF_BYTES, Handshake
 from cluster.consensus.public_types import ConsensusConfig, TlsFiles
 from quorate.cli.access import certificates
 

@@ -33,8 +33,11 @@ from cluster.consensus.pysyncobj_adapter import SEND_BYTES, engine_settings
 from cluster.consensus.safety_guards import ALL_ON, Guards
 from cluster.consensus.snapshots.file import SnapshotFile, file_name, write_content
 from cluster.consensus.snapshots.forked_child import run_child
-from cluster.consensus.snapshots.install import choose_snapshot
-from cluster.consensus.snapshots.receive import SnapshotReceiver, VerifiedSnapshot
+from cluster.consensus.snapshots.receive_and_install import (
+    SnapshotReceiver,
+    VerifiedSnapshot,
+    choose_snapshot,
+)
 from cluster.consensus.snapshots.snapshotter import Snapshotter
 from cluster.consensus.snapshots.store import SnapshotStore
 

@@ -18,13 +18,6 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from cluster.consensus.members.regions_and_generations import TERM_MAX, Founding
-from cluster.consensus.network.handshake import (
-    GREETING_BYTES,
-    MAGIC,
-    PROOF_BYTES,
-    Handshake,
-    HandshakeError,
-)
 from cluster.consensus.network.message_format import (
     FRAME_BYTES_MAX,
     HEAD_BYTES_MAX,
@@ -52,6 +45,13 @@ from cluster.consensus.network.message_format import (
     decode_entries,
     encode_entries,
     encode_frame,
+)
+from cluster.consensus.network.peer_connection import (
+    GREETING_BYTES,
+    MAGIC,
+    PROOF_BYTES,
+    Handshake,
+    HandshakeError,
 )
 from cluster.consensus.network_event_routing import TERM_LEAP_MAX, implausibility_of
 

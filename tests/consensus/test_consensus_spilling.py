@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from consensus_helpers import ListMachine, TestNode, running, until
 
-from cluster.consensus.log import spill_to_disk
+from cluster.consensus.log import journal as spill_to_disk
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.read_only_views import applied_entries

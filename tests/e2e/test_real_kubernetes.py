@@ -21,9 +21,8 @@ import pytest
 from chaos.live.kubernetes.__main__ import kubectl
 from quorate import RetryLater, attached
 from quorate.contrib.engines import base
-from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import find_access
-from quorate.contrib.engines.kubernetes.engine import SUSPENDED, KubernetesEngine
+from quorate.contrib.engines.kubernetes.engine import SUSPENDED, KubernetesApi, KubernetesEngine
 from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload
 from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.testing import ContextStub

@@ -20,7 +20,7 @@ from cluster.history.chunks.merging import Merger
 from cluster.history.pruning_and_merging import Maintenance
 from cluster.history.record_types import HistoryError, Query
 from cluster.history.sqlite_store import Store
-from cluster.history.transfer import message_builder as cutting
+from cluster.history.transfer import transfer_message as cutting
 from cluster.history.transfer.transfer_message import TransferCodec
 
 HOUR_MS = 3_600_000

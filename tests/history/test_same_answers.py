@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cluster.history import FinishedJob, PastAttempt
-from cluster.history import totals_writer as booking
+from cluster.history import hourly_and_daily_totals as booking
 from cluster.history.background_writer import WriteBuffer
 from cluster.history.chunks import inverted_index as postings
 from cluster.history.chunks.inserts import BAND_BITS

@@ -11,13 +11,19 @@ from msgspec.structs import replace
 
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, PastAttempt, hourly_and_daily_totals
-from cluster.history import totals_writer as booking
 from cluster.history.chunks import merging
 from cluster.history.chunks.merging import Merger
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, Totals
+from cluster.history.hourly_and_daily_totals import (
+    DAY_MS,
+    DUE_STEP_MS,
+    HOUR_MS,
+    Key,
+    RetryTotals,
+    Total,
+    Totals,
+)
 from cluster.history.pruning_and_merging import HURRIED_REST, MERGE_REST, PRUNE_REST, Maintenance
 from cluster.history.record_types import Query
-from cluster.history.retry_and_arrival_totals import DUE_STEP_MS, RetryTotals
 from cluster.history.sqlite_store import Store
 from cluster.machine.effects import UNDONE
 
@@ -180,10 +186,10 @@ async def test_a_file_without_sums_gets_them(tmp_path: Path) -> None:
 
 
 def test_names_are_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(booking, "NAMES_MAX", 3)
+    monkeypatch.setattr(hourly_and_daily_totals, "NAMES_MAX", 3)
     sums = {(NOW_MS, Key("task", "q", f"n{n}", "completed")): Total(1) for n in range(9)}
-    booking.write_totals(store.db, 0, 1, sums, [])
-    booking.write_totals(store.db, 0, 1, sums, [])  # somebody else has counted them
+    hourly_and_daily_totals.write_totals(store.db, 0, 1, sums, [])
+    hourly_and_daily_totals.write_totals(store.db, 0, 1, sums, [])  # somebody else has counted them
     found = _sums(store)
     assert len(found) == 4
     assert found[Key("task", "", "", "completed")].jobs == 6
@@ -192,10 +198,12 @@ def test_names_are_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> Non
 def test_what_has_no_name_left_is_still_its_tenants(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(booking, "NAMES_MAX", 2)
+    monkeypatch.setattr(hourly_and_daily_totals, "NAMES_MAX", 2)
     queues = ("a", "a", "red.x", "red.x", "blue.x", "green.x")
     keys = [Key("task", queue, f"n{n}", "completed") for n, queue in enumerate(queues)]
-    booking.write_totals(store.db, 0, 1, {(NOW_MS, key): Total(1) for key in keys}, [])
+    hourly_and_daily_totals.write_totals(
+        store.db, 0, 1, {(NOW_MS, key): Total(1) for key in keys}, []
+    )
     found = {key[1:3]: total.jobs for key, total in _sums(store).items()}
     assert found == {("a", "n0"): 1, ("a", "n1"): 1, ("red.", ""): 2, ("blue.", ""): 1, ("", ""): 1}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cluster.machine.apply import Strictness
-from cluster.machine.workflows import map_item_payloads as items
+from cluster.machine.workflows import advancing as items
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from machine_values import QUEUES, Move, pick
 
 from cluster.machine import commands as c
-from cluster.machine.jobs.change_commands import HoldJobs, Remade, RemakeJobs
+from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.job_changes import version_of
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.shared_value_types import JobSpec

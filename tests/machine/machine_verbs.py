@@ -9,7 +9,7 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.change_commands import CorrectCost
+from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
 from cluster.machine.limits.circuit_breakers import SetBreaker

@@ -11,10 +11,8 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.api_keys import AddKey, Key
-from cluster.machine.audit import older_entries_per_tenant as shares
 from cluster.machine.audit import trail
-from cluster.machine.audit.older_entries_per_tenant import AuditShares, tenant_in
-from cluster.machine.audit.trail import Entry, NoteAct, Signed
+from cluster.machine.audit.trail import AuditShares, Entry, NoteAct, Signed, tenant_in
 from cluster.machine.command_results import DONE, PerJob, Rejected
 from cluster.machine.feature_level_support import BILLS, HOLDS, RELAYS, SHARING
 from cluster.machine.shared_value_types import JobSpec
@@ -103,7 +101,7 @@ def test_each_tenant_keeps_its_newest_entries_whatever_others_do(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(trail, "ENTRIES_MAX", 3)
-    monkeypatch.setattr(shares, "SHARES_MAX", 4)
+    monkeypatch.setattr(trail, "SHARES_MAX", 4)
     state = State()
     tell(state, c.RaiseLevel(HOLDS))
     tell(state, *(NoteAct(by, "act", "") for by in ("ann (k1)", "bob (blue.k2)")))

@@ -29,8 +29,8 @@ from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import BILLS, HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.change_commands import Remade, RemakeJobs
-from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.commands import Remade, RemakeJobs
+from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.job_changes import version_of
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec

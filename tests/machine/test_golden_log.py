@@ -53,10 +53,9 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.jobs.change_commands import CorrectCost, HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.commands import ExpireOfRelease
-from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.commands import CorrectCost, ExpireOfRelease, HoldJobs, Remade, RemakeJobs
+from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import (

@@ -10,7 +10,7 @@ from typing import Any, get_args, get_origin
 import msgspec
 from machine_replicas import book, dump
 
-from cluster.backup.detach_restored_state import detach
+from cluster.backup.restore import detach
 from cluster.history.job_rows_to_records import finished_of, record_of
 from cluster.machine import commands as c
 from cluster.machine import snapshot

@@ -19,7 +19,7 @@ from cluster.machine.apply import apply
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.change_commands import ChangeJob
+from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
 from cluster.machine.jobs.storage.submit_commands import (
     FOLLOWING,

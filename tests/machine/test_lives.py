@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from machine_replicas import book, dump
 
-from cluster.backup.detach_restored_state import detach
+from cluster.backup.restore import detach
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import (
@@ -32,7 +32,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.feature_level_support import BILLS, ISOLATION, MANY, RELAYS, REPAIRS
-from cluster.machine.incarnation.counter_values_after_restore import CLOCK_MAX_MS, PLACES, opening
+from cluster.machine.ids_after_restore import CLOCK_MAX_MS, PLACES, opening
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec

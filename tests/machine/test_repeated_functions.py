@@ -26,7 +26,7 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.change_commands import ChangeJob
+from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State

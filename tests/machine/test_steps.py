@@ -16,7 +16,7 @@ from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
 from cluster.machine.effects import NOTIFIED_AT_ONCE, Effects, Listeners
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters.table import LETTERS_AT_ONCE
+from cluster.machine.jobs.dead_letters import LETTERS_AT_ONCE
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup
 from cluster.machine.jobs.lock_handover import LINED_UP_AT_ONCE

@@ -15,8 +15,8 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.base.yielding_generators import at_once
+from cluster.machine.jobs import dead_letters as dead_listing
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import listing as dead_listing
 from cluster.machine.jobs.storage import blocks, listing
 from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec

@@ -16,7 +16,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import map_item_payloads as items
+from cluster.machine.workflows import advancing as items
 from cluster.machine.workflows.commands import (
     ITEM,
     CancelWorkflow,

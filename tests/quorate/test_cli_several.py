@@ -15,7 +15,7 @@ import pytest
 from msgspec.structs import fields
 
 from quorate import Client
-from quorate.cli import abort_countdown as irreversible
+from quorate.cli import command_helpers as irreversible
 from quorate.cli import main
 from quorate.cli.schedules.definition_file import ANSWERED
 from quorate.testing import local_node

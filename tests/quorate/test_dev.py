@@ -20,7 +20,7 @@ from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE
 from cluster.consensus.members.data_folder_identity import encode_identity, new_identity
 from quorate import Client
 from quorate.cli.options import UsageError
-from quorate.cli.processes import dev_ports
+from quorate.cli.processes import dev_cluster
 from quorate.cli.processes.dev_cluster import lines_of
 
 ROOT = Path(__file__).parents[2]
@@ -219,23 +219,23 @@ def test_ports_are_the_first_free_ones_unless_they_are_given() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base + 1))
         taken.listen()
-        assert dev_ports.first_free(base, 2) == [base + 10, base + 11]
+        assert dev_cluster.first_free(base, 2) == [base + 10, base + 11]
         with pytest.raises(UsageError, match=f"port {base + 1} is not free"):
-            dev_ports.http_ports(base, 2)
+            dev_cluster.http_ports(base, 2)
 
 
 def test_nodes_with_data_keep_their_ports(tmp_path: Path) -> None:
     base = free_range(3)
-    assert dev_ports.raft_ports(None, 3, tmp_path)  # a new folder
+    assert dev_cluster.raft_ports(None, 3, tmp_path)  # a new folder
     (tmp_path / "n1").mkdir()
     identity = new_identity(bytes(16), f"127.0.0.1:{base}", ())
     (tmp_path / "n1" / IDENTITY_FILE).write_bytes(encode_identity(identity))
-    assert dev_ports.raft_ports(None, 3, tmp_path) == [base, base + 1, base + 2]
+    assert dev_cluster.raft_ports(None, 3, tmp_path) == [base, base + 1, base + 2]
     with socket.socket() as running:
         running.bind(("127.0.0.1", base))
         running.listen()
         with pytest.raises(UsageError, match="their cluster is already running"):
-            dev_ports.raft_ports(None, 3, tmp_path)
+            dev_cluster.raft_ports(None, 3, tmp_path)
 
 
 @pytest.mark.e2e
@@ -276,4 +276,4 @@ def test_a_forbidden_port_is_not_reported_as_busy() -> None:
         patch("socket.socket.bind", side_effect=denied),
         pytest.raises(UsageError, match=r"80 cannot be used \(Permission denied\); choose another"),
     ):
-        dev_ports.http_ports(80, 1)
+        dev_cluster.http_ports(80, 1)

@@ -12,13 +12,13 @@ from typing import Any, cast
 import pytest
 
 from quorate import Client, JobRequest
-from quorate.contrib.drill import disaster_recovery as dr
-from quorate.contrib.drill import shared_restore_steps
+from quorate.contrib.drill import backup_and_disaster_recovery
+from quorate.contrib.drill import backup_and_disaster_recovery as dr
 from quorate.contrib.drill.background_load import Ack
+from quorate.contrib.drill.backup_and_disaster_recovery import RestoreDrill
 from quorate.contrib.drill.drill_context import DrillContext, Options
 from quorate.contrib.drill.report import FAIL, PASS, Report
 from quorate.contrib.drill.runner import run
-from quorate.contrib.drill.shared_restore_steps import RestoreDrill
 from quorate.contrib.drill.step import DrillError, Step
 from quorate.testing import local_node
 
@@ -44,10 +44,10 @@ def test_a_restored_cluster_does_not_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = SimpleNamespace(free=10 << 20)
-    monkeypatch.setattr(shared_restore_steps.shutil, "disk_usage", lambda folder: usage)
-    shared_restore_steps.check_space(tmp_path, 5 << 20)
+    monkeypatch.setattr(backup_and_disaster_recovery.shutil, "disk_usage", lambda folder: usage)
+    backup_and_disaster_recovery.check_space(tmp_path, 5 << 20)
     with pytest.raises(DrillError, match="10 MiB free, but the drill's restored nodes may need 12"):
-        shared_restore_steps.check_space(tmp_path, 6 << 20)
+        backup_and_disaster_recovery.check_space(tmp_path, 6 << 20)
 
 
 async def test_a_cluster_is_lost_once_its_kept_log_stands_still(
@@ -87,13 +87,13 @@ async def test_a_backup_of_a_busy_cluster_is_good() -> None:
 async def test_a_backup_from_before_the_drill_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     async with local_node() as url, Client(url) as client:
         assert (await save(client)).verdict == PASS  # also where nothing moves
-        offline = shared_restore_steps.offline
+        offline = backup_and_disaster_recovery.offline
 
         async def older(*arguments: str) -> dict[str, Any]:
             told = await offline(*arguments)
             return {**told, "index": told["index"] - 100}
 
-        monkeypatch.setattr(shared_restore_steps, "offline", older)
+        monkeypatch.setattr(backup_and_disaster_recovery, "offline", older)
         report = await save(client)
         assert report.verdict == FAIL
         assert [c.name for c in report.criteria if not c.passed] == ["log index of the file"]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from quorate.cli import main
-from quorate.contrib.drill import criteria, shared_restore_steps
+from quorate.contrib.drill import backup_and_disaster_recovery, criteria
 from quorate.contrib.drill import job_comparison as compare
 from quorate.contrib.drill.background_load import longest_gap
 from quorate.contrib.drill.criteria import Criterion
@@ -146,7 +146,7 @@ def test_one_job_that_a_restored_cluster_lacks_is_noticed_under_any_load(
     before = counts(300, 20, submitted=2_000, completed=1_680, failed=20)
     later = counts(500, 67, submitted=9_000, completed=8_430, failed=70)
     restored = counts(live, dead, submitted=2_100, completed=1_766, failed=24)
-    assert failed(*shared_restore_steps.count_criteria(before, later, restored)) == told
+    assert failed(*backup_and_disaster_recovery.count_criteria(before, later, restored)) == told
 
 
 def test_a_job_that_ended_meanwhile_may_be_in_no_backup() -> None:

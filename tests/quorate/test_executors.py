@@ -136,7 +136,7 @@ async def test_cancelled_command_leaves_no_process_of_its_group(
 async def test_a_command_that_ignores_sigterm_is_killed(
     tools: Tools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.executors.process_group.TERM_SECONDS", 0.2)
+    monkeypatch.setattr("quorate.executors.command.TERM_SECONDS", 0.2)
     ready = tmp_path / "ready"
     command = f"trap '' TERM; echo $$ > {ready}; while :; do sleep 0.05; done"
     task = asyncio.ensure_future(started(tools, "command", {"command": command}))

@@ -14,8 +14,8 @@ import pytest
 from quorate import Client
 from quorate.cli import main
 from quorate.cli.command_line import build_parser
-from quorate.cli.templates.file_format import file_of
-from quorate.cli.templates.instantiate import curl_line
+from quorate.cli.templates.commands import curl_line
+from quorate.cli.templates.file_sync import file_of
 from quorate.cli.yaml_reader import read_yaml
 from quorate.testing import local_node
 from quorate.wire.templates import TemplateView

@@ -53,7 +53,7 @@ def raise_without_asking(patch: pytest.MonkeyPatch) -> None:
 def go_on_whatever_the_level(patch: pytest.MonkeyPatch) -> None:
     """An old release is started on a raised cluster, and takes part."""
     patch.setattr("cluster.raft_state.refusal", lambda level, highest: "")
-    patch.setattr("cluster.machine.snapshot.loader.refusal", lambda level, highest: "")
+    patch.setattr("cluster.machine.snapshot.refusal", lambda level, highest: "")
 
 
 # What is complained about, and where the search begins, so that CI does not wait.

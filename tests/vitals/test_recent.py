@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from cluster.vitals import Vitals
-from cluster.vitals.stack_dumps import task_stacks, thread_stacks
+from cluster.vitals.event_loop_watchdog import task_stacks, thread_stacks
 from cluster.vitals.vitals import LINE_CHARACTERS_MAX, RecentLines
 
 

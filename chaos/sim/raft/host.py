@@ -20,7 +20,7 @@ from cluster.consensus.log.disk_writer_thread import GroupCommit, is_small
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.public_types import ConsensusConfig, SnapshotError
 from cluster.consensus.snapshots.forked_child import BackgroundWork
-from cluster.consensus.snapshots.receive import VerifiedSnapshot
+from cluster.consensus.snapshots.receive_and_install import VerifiedSnapshot
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life

@@ -22,7 +22,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.alerts.conditions_and_transitions import describe_scope
 from cluster.actors.alerts.notification_formats import Message, Sendable
 from cluster.actors.alerts.notification_sender import NotSent, Sender
-from cluster.actors.alerts.question_messages import EVENT, message_of
+from cluster.actors.alerts.question_notifier import EVENT, message_of
 from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
 from cluster.actors.payloads.tenant_key_cache import KeyMissing
 from cluster.actors.proposals.proposer import Proposer

@@ -22,8 +22,7 @@ from cluster.machine.command_results import PerJob
 from cluster.machine.feature_level_support import is_known
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
-from cluster.machine.workers.job_requirements import release_of, with_release
-from cluster.machine.workers.requirement_checks import RequirementChecker
+from cluster.machine.workers.job_requirements import RequirementChecker, release_of, with_release
 from cluster.raft_state import RaftState
 
 CHECKS = 60  # Checks per waiting period.

@@ -16,8 +16,7 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Part, Proposer
 from cluster.actors.services_for_api import OutcomeUnknown
 from cluster.actors.workers.completion_merging import Report
-from cluster.actors.workers.find_stopping_attempts import cancelled_since
-from cluster.actors.workers.registry import WorkerRegistry
+from cluster.actors.workers.registry import WorkerRegistry, cancelled_since
 from cluster.actors.workers.session import Session
 from cluster.machine.command_results import AssignedIds, Result
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup

@@ -20,18 +20,18 @@ from typing import Any, NamedTuple, Self
 from cluster.actors.actor import Actor
 from cluster.actors.daemon_threads import apart
 from cluster.backup import BackupError
-from cluster.backup.history_coverage import IndexRanges
-from cluster.backup.layout_and_retention import BackupFolder
-from cluster.backup.log_archive import KeptLog, last_kept
-from cluster.backup.node_interface import Source
-from cluster.backup.object_store import Copies, Store, reason
-from cluster.backup.one_incarnation_per_folder import (
+from cluster.backup.layout_and_retention import (
+    BackupFolder,
     FolderOwner,
+    IndexRanges,
     MarkedFolder,
     decode_owner,
     encode_owner,
-    refusal,
+    ownership_refusal,
 )
+from cluster.backup.log_archive import KeptLog, last_kept
+from cluster.backup.node_interface import Source
+from cluster.backup.object_store import Copies, Store, reason
 from cluster.backup.take_backup import take, write_file
 from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
@@ -503,7 +503,7 @@ class _Found(NamedTuple):
 
 class Claim:
     """Checks that one backup destination belongs to this cluster (see
-    `cluster.backup.one_incarnation_per_folder`). Write or delete there only right after `verify`
+    `cluster.backup.layout_and_retention`). Write or delete there only right after `verify`
     has returned True.
 
     The destination's contents are compared with the entries that this node has applied. The node
@@ -558,7 +558,7 @@ class Claim:
         return not why_not
 
     def _why_not(self, found: _Found) -> str:
-        return refusal(found.mark, found.reach, self._own(), self._raft.applied_index)
+        return ownership_refusal(found.mark, found.reach, self._own(), self._raft.applied_index)
 
     def _own(self) -> FolderOwner:
         epoch, folders = self._raft.folders()

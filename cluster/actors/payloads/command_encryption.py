@@ -42,9 +42,9 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.event_rules import Rule
 from cluster.machine.hooks import Hook
-from cluster.machine.jobs.change_commands import ChangeJob, RemakeJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.commands import ChangeJob, RemakeJobs
+from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitDated, SubmitLinked
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.mailboxes.resource_type import SendMessage

@@ -30,8 +30,7 @@ from cluster.actors.services_for_api import (
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Command
-from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.required_feature_level import level_needed
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, level_needed
 from cluster.policy.load_shedding import STAGES, Overload
 from cluster.raft_state import RaftState
 

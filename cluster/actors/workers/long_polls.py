@@ -13,8 +13,7 @@ from typing import NamedTuple
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader
 from cluster.actors.time_slicing import Slices
-from cluster.actors.workers.find_stopping_attempts import asked_to_stop
-from cluster.actors.workers.registry import Attempts, WorkerRegistry
+from cluster.actors.workers.registry import Attempts, WorkerRegistry, asked_to_stop
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
 from cluster.machine.shared_value_types import WorkerSpec

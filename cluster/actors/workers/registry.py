@@ -27,7 +27,6 @@ from cluster.actors.services_for_api import (
     Sink,
 )
 from cluster.actors.workers.completion_merging import Completions, Report
-from cluster.actors.workers.find_stopping_attempts import asked_to_stop, held_by
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.retry_decisions import FailurePolicy
 from cluster.actors.workers.session import NO_USAGE, Session, Usage
@@ -46,6 +45,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
     from cluster.projections.metrics import Writer
+
 
 USAGE_SERIES_MAX = 1_000  # workers whose CPU and memory use is exported as metrics
 
@@ -618,3 +619,41 @@ def _send_wakeups(registry: WorkerRegistry, effects: Effects, index: int) -> Non
         session = registry.sessions.get(worker_id)
         if session is not None and session.sink is not None:
             session.sink.send_woken(attempts)
+
+
+# -- find stopping attempts ------------------------------------------------------------------------
+# Finds the attempts that were asked to stop and have not ended yet.
+
+
+def is_stopping(job: Job) -> bool:
+    """Return whether a running job was asked to stop."""
+    return job.extra is not None and job.extra.stop_by_ms > 0
+
+
+def cancelled_since(state: State, assigned: Sequence[int]) -> list[Job]:
+    """Return those of the newly assigned jobs that were cancelled before they were sent. They still
+    hold their slots and limits."""
+    stopping = state.tables.stopping.by_job
+    return [stopping[job_id].letter.job for job_id in assigned if job_id in stopping]
+
+
+def held_by(state: State, worker_id: int) -> dict[int, int]:
+    """Return the worker's attempts in the state as `{job id: attempt}`, including cancelled
+    ones."""
+    row = state.tables.workers.get(worker_id)
+    return {} if row is None else row.running | state.tables.stopping.at_worker(worker_id)
+
+
+def asked_to_stop(state: State, worker_id: int) -> Iterator[list[tuple[int, int]]]:
+    """Yield the worker's attempts that were asked to stop, cancelled jobs first. They come in
+    batches, because a worker may have 100,000 jobs."""
+    if cancelled := state.tables.stopping.at_worker(worker_id):
+        yield list(cancelled.items())
+    worker = state.tables.workers.get(worker_id)
+    job_ids = iter(list(worker.running) if worker is not None else ())
+    while part := list(islice(job_ids, AT_ONCE)):
+        yield [
+            (job.id, job.attempt)
+            for job in state.tables.jobs.rows_of(part)
+            if job.extra is not None and job.extra.stop_by_ms and job.worker_id == worker_id
+        ]

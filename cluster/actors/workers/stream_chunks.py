@@ -16,14 +16,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import msgspec
-from msgspec import Raw, Struct
+from msgspec import DecodeError, Raw, Struct, json
 
-from cluster.actors.payloads.tenant_key_cache import DataKeys
-from cluster.actors.workers.interrupted_steps import interrupted_steps
+from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
+from cluster.machine.durable.step_journal import COMPLETED, FAILED, Function
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
+from quorate.wire.durable import CUT_OFF, decision_name
 from quorate.wire.frames.from_worker import PiecesItem
 
 JOB_BYTES_MAX = 1 << 20
@@ -412,3 +413,47 @@ def check(item: PiecesItem) -> None:
         is_good = False
     if not is_good:
         raise ValueError("each piece of a job's streamed output must be exactly one JSON value")
+
+
+# -- interrupted steps -----------------------------------------------------------------------------
+# Finds the steps that streamed chunks and were then interrupted.
+#
+# A worker announces the restart of each step that it runs again. It cannot do that for a step that
+# a new release has renamed or removed, because an interrupted step leaves no record. The leader
+# knows which steps have streamed, so it looks for those steps in the step journal.
+
+
+def interrupted_steps(
+    streamed: Mapping[bytes, int], attempt: int, row: Function | None, data_keys: DataKeys | None
+) -> list[bytes]:
+    """Return the steps that streamed in `attempt`, and have not completed, failed or been cut off.
+
+    `streamed` maps each step to the function's `restarts` at that time. `BeginAgain` and a retry by
+    hand delete records, so a missing record proves nothing for a step from before them.
+    """
+    restarts, records = (0, ()) if row is None else (row.restarts, row.records)
+    ended = {
+        each.name
+        for each in records
+        if each.attempt >= attempt and each.kind in (COMPLETED, FAILED)
+    }
+    if data_keys is not None and data_keys.is_on:
+        try:
+            ended = {data_keys.opened(name) for name in ended}
+        except KeyMissing:
+            return []
+    ended = set(map(_canonical, ended))
+    names = {step: _canonical(step) for step, then in streamed.items() if then == restarts}
+    return [
+        step
+        for step, name in names.items()
+        if name not in ended and decision_name(name, CUT_OFF) not in ended
+    ]
+
+
+def _canonical(name: bytes) -> bytes:
+    """Remove differences in spaces and escapes from the JSON of a name."""
+    try:
+        return json.encode(json.decode(name))
+    except (DecodeError, UnicodeDecodeError, RecursionError):
+        return name

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+import re
+from collections.abc import Iterator
+from hashlib import blake2b
+from typing import Annotated, Any
 
+import msgspec
 from msgspec import Meta, Raw, Struct
+from msgspec.structs import replace
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.actors.time_slicing import Slices
+from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.role_permissions import OPERATE_TENANT
-from cluster.api.access.tenant_audit_filter import own_page, signed_page, without_prefix
+from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -18,7 +24,10 @@ from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.audit.trail import Entry
+from cluster.machine.access.api_keys import Keys
+from cluster.machine.audit.trail import NULL, Entry, tenant_in
+from cluster.machine.resource_types import RESOURCE_TYPES
+from cluster.machine.state import State
 from quorate.wire.base import JsonValue, Time
 
 routes = Routes("access")
@@ -97,3 +106,154 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
     shown = [_shown(call.services, entry) for entry in found[:limit]]
     more = len(found) > limit
     return AuditAnswer(shown, cursor_of(b"i%d" % found[limit - 1].number) if more else None)
+
+
+# -- tenant audit filter ---------------------------------------------------------------------------
+# Filters the audit log for a tenant: it sees changes made with its keys or to its resources.
+#
+# An entry has no tenant field, so the tenant is inferred from the entry's text, using the target
+# words that each resource type declares. Entry numbers and digests are omitted, because they would
+# reveal how active other tenants are.
+
+# The words in a target that precede a tenant's resource name (RESOURCE_PATTERN) or a tenant name
+# (TENANTS).
+RESOURCE_PATTERN = "|".join(
+    words for resource_type in RESOURCE_TYPES for words in resource_type.of_tenants
+)
+TENANTS = [words for resource_type in RESOURCE_TYPES for words in resource_type.tenants]
+# The fields that hold names of a tenant's resources.
+NAMES = ("queue", "queues", "subject", "notify")
+QUEUE = b'"queue":"'
+MARK_BYTES = 16
+SCAN_BATCH = 50  # The entries scanned between chances to yield to the event loop.
+
+
+_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+class TenantEntryMatcher:
+    """Recognizes the audit entries of one tenant."""
+
+    def __init__(self, tenant: str, keys: Keys) -> None:
+        self._tenant, self._prefix, self._bytes = tenant, prefix_of(tenant), tenant.encode()
+        # Nodes of earlier releases sign without the tenant.
+        self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
+        self._thing = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
+        self._tenant_targets = {f"{words} {tenant}" for words in TENANTS}
+        # A quotation mark inside a JSON string is escaped, so these patterns only match fields.
+        self._key = f'"tenant":"{tenant}"'.encode()
+        self._queue = QUEUE + self._prefix.encode()
+
+    def matches(self, entry: Entry) -> bool:
+        """Returns whether the entry belongs to the tenant. Cheap substring checks reject most
+        entries first."""
+        return (
+            self._tenant in entry.by
+            or self._tenant in entry.target
+            or self._bytes in entry.after
+            or self._bytes in entry.before
+            or entry.by.rpartition(" (")[2] in self._keys
+        ) and self._is_own(entry)
+
+    def _is_own(self, entry: Entry) -> bool:
+        change = entry.before + entry.after
+        queues = change.count(self._queue)
+        if change.count(QUEUE) > queues:  # The change involves another tenant's queue.
+            return False
+        return (
+            self._is_by(entry.by)
+            or self._thing.match(entry.target) is not None
+            or entry.target in self._tenant_targets
+            or queues > 0
+            or self._key in change
+        )
+
+    def _is_by(self, signature: str) -> bool:
+        key_id = signature.rpartition(" (")[2]
+        return key_id.startswith(self._prefix) or key_id in self._keys
+
+    def shown(self, entry: Entry) -> Entry:
+        """Returns the entry with the tenant's prefix removed from all names."""
+        name, _, key_id = entry.by.rpartition(" (")
+        return replace(
+            entry,
+            by=f"{name} ({key_id.removeprefix(self._prefix)}",
+            target=self._thing.sub(r"\1 ", entry.target),
+            before=self._without_prefix(entry.before),
+            after=self._without_prefix(entry.after),
+        )
+
+    def _without_prefix(self, change: bytes) -> bytes:
+        fields: Any = msgspec.json.decode(change)
+        if not isinstance(fields, dict):
+            return change
+        for name in fields.keys() & NAMES:
+            value = fields[name]
+            if isinstance(value, str):
+                fields[name] = value.removeprefix(self._prefix)
+            else:
+                fields[name] = [each.removeprefix(self._prefix) for each in value]
+        return msgspec.json.encode(fields)
+
+
+def without_prefix(definition: bytes) -> bytes:
+    """Removes the caller's tenant prefix from the id and queue of a definition and its follow-up
+    jobs."""
+    if not WHO.get().prefix or definition == NULL:
+        return definition
+    fields = _fields_of(definition)
+    for name in fields.keys() & {"id", "queue"}:
+        fields[name] = Raw(msgspec.json.encode(shown(msgspec.json.decode(fields[name]))))
+    for name in fields.keys() & {"on_success", "on_failure"}:
+        fields[name] = Raw(without_prefix(bytes(fields[name])))
+    return msgspec.json.encode(fields)
+
+
+def newest_first(state: State) -> Iterator[Entry]:
+    """Yields the audit log, newest first, and then the older entries that are kept per tenant."""
+    yield from list(views.audit(state).rows())[::-1]
+    yield from list(access_views.audit_shares(state).rows())[::-1]
+
+
+async def signed_page(services: Services, tenant: str, limit: int, before: int) -> list[Entry]:
+    """Returns up to `limit` entries made with a tenant's keys, with numbers below `before`. The
+    tenant "" selects keys without a tenant, and `before=0` starts at the newest entry."""
+    found, slices = list[Entry](), Slices(services.clock)
+    for place, entry in enumerate(newest_first(services.raft.state)):
+        if place % SCAN_BATCH == 0:
+            await slices.step()
+        if len(found) >= limit:
+            break
+        if (not before or entry.number < before) and tenant_in(entry.by) == tenant:
+            found.append(entry)
+    return found
+
+
+async def own_page(
+    services: Services, tenant: str, limit: int, cursor: str
+) -> tuple[list[Entry], str | None]:
+    """Returns a page of the tenant's entries, newest first, and the cursor of the next page."""
+    state, slices = services.raft.state, Slices(services.clock)
+    words, opening = TenantEntryMatcher(tenant, views.keys(state)), views.opening(state)
+    secret = opening.node_secret if opening is not None else b""
+
+    def mark_of(entry: Entry) -> bytes:
+        """Returns a cursor value that is the same on all nodes and hides the entry's number."""
+        return blake2b(entry.digest, key=secret, digest_size=MARK_BYTES).digest()
+
+    last = place_in(cursor, b"e", bytes) if cursor else b""
+    found: list[Entry] = []
+    for place, entry in enumerate(newest_first(state)):
+        if place % SCAN_BATCH == 0:
+            await slices.step()
+        # Older entries belong to a deleted tenant with the same name.
+        if len(found) > limit or entry.deleted_tenant == tenant:
+            break
+        if not words.matches(entry):
+            continue
+        if not last:
+            found.append(entry)
+        elif mark_of(entry) == last:
+            last = b""
+    more = cursor_of(b"e" + mark_of(found[limit - 1])) if len(found) > limit else None
+    return [words.shown(entry) for entry in found[:limit]], more

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import NoReturn, TypeGuard, cast
 
 from aiohttp import web
@@ -20,7 +20,6 @@ from aiohttp.typedefs import Handler
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_changed
-from cluster.api.access.expired_key_disconnect import close_when_key_ends, is_long_lived
 from cluster.api.access.payload_redaction import without_payloads
 from cluster.api.access.principals import (
     ANYBODY,
@@ -349,3 +348,40 @@ def _refusal(who: Principal, need: Need) -> ProblemError:
 def _forbidden(detail: str) -> ProblemError:
     headers = {"WWW-Authenticate": 'Bearer error="insufficient_scope"'}
     return ProblemError("forbidden", detail, headers=headers)
+
+
+# -- expired key disconnect ------------------------------------------------------------------------
+# Closes streams and long polls when their API key expires or is revoked. The authentication
+# middleware checks a request only at its start, and such a request may last for minutes.
+
+CHECK_INTERVAL_S = 0.5
+
+
+def is_long_lived(endpoint: Endpoint) -> bool:
+    """Returns whether requests to this endpoint must be closed when their key ends. Writes run to
+    completion. Worker streams check their key themselves, because running jobs outlive the key."""
+    return endpoint.for_client or (endpoint.method == "GET" and not endpoint.upgrade)
+
+
+@contextmanager
+def close_when_key_ends(
+    keyring: Keyring, credential: str, need: Need, request: web.Request
+) -> Iterator[None]:
+    """Closes the request's connection as soon as its key no longer permits the request. The client
+    learns the reason when it retries."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def check_key() -> None:
+        nonlocal timer
+        who = keyring.holder(credential)
+        if who is not None and who.may(need):
+            timer = loop.call_later(CHECK_INTERVAL_S, check_key)
+        elif request.transport is not None:
+            request.transport.close()
+
+    timer = loop.call_later(CHECK_INTERVAL_S, check_key)
+    try:
+        yield
+    finally:
+        timer.cancel()

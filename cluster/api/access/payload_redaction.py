@@ -1,4 +1,4 @@
-"""Removes payloads and outputs from responses for keys that may not see them.
+"""Removes payloads, outputs and error messages from responses for keys that may not see them.
 
 This works on the finished response of any route, so a new route is redacted by default.
 """
@@ -13,7 +13,7 @@ from aiohttp import web
 
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.api.access.principals import WHO
-from cluster.api.http.large_json_numbers import decode_any_numbers
+from cluster.api.http.request_body_decoding import decode_any_numbers
 from quorate.wire.template_parameters import VALUE
 
 HIDDEN_FIELDS = frozenset(("payload", "payloads", "output", "outputs"))
@@ -92,3 +92,32 @@ def hidden_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
     """Returns a template parameter with its suggested values replaced by null."""
     names = ("default", "example") if sees_choices() else ("default", "example", "choices")
     return {name: None if name in names else value for name, value in parameter.items()}
+
+
+# -- error redaction -------------------------------------------------------------------------------
+# Hides error messages from keys that may not see payloads.
+#
+# An error message can quote a job's arguments or output, so such a key sees only the error's type.
+# Operators are exempt, because they must find the cause of a failure.
+
+
+def sees_errors() -> bool:
+    who = WHO.get()
+    return who.sees_payloads or "operate" in who.rights
+
+
+def shown_error(text: str) -> str:
+    """Returns the error message, or "" if the caller may not see it."""
+    return text if sees_errors() else ""
+
+
+def shown_cause(text: str) -> str:
+    """Removes the error message from a reason if the caller may not see it. For example, `step a
+    failed: OSError: no photo 7` becomes `step a failed: OSError`."""
+    if sees_errors():
+        return text
+    what, failed, why = text.partition(" failed: ")
+    if not failed:
+        return text.partition(": ")[0]
+    kind, colon, _ = why.partition(": ")
+    return f"{what} failed: {kind}" if colon else f"{what} failed"

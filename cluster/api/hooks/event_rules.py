@@ -12,28 +12,25 @@ from msgspec.structs import replace
 from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
-from cluster.api.access.follow_up_queue_scope import follow_up_queues
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import queue_scoped_key, require_queue
+from cluster.api.access.queue_scope import follow_up_queues, queue_scoped_key, require_queue
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.response_decryption import plain
 from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.hooks.triggered_job_storage_format import (
+from cluster.api.hooks.triggered_jobs import (
     Options,
     decrypted,
-    read_stored,
-    shown_job,
-    stored_form,
-)
-from cluster.api.hooks.triggered_job_submission import (
     definition_of,
+    read_stored,
     report_missing_key,
     request_of,
+    shown_job,
     start,
     starter,
+    stored_form,
 )
 from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json

@@ -40,19 +40,17 @@ from cluster.api.hooks.provider_signatures import (
     documented_headers,
     read,
 )
-from cluster.api.hooks.triggered_job_storage_format import (
+from cluster.api.hooks.triggered_jobs import (
     Options,
     decrypted,
-    read_stored,
-    shown_job,
-    stored_form,
-)
-from cluster.api.hooks.triggered_job_submission import (
     definition_of,
+    read_stored,
     report_missing_key,
     request_of,
+    shown_job,
     start,
     starter,
+    stored_form,
 )
 from cluster.api.hooks.webhook_body_parsing import decompressed, repaired_text
 from cluster.api.http.request_body_decoding import encode_json

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.expired_key_disconnect import CHECK_INTERVAL_S
+from cluster.api.access.auth_middleware import CHECK_INTERVAL_S
 from cluster.api.access.principals import WHO, Keyring, Principal
 from cluster.api.access.response_decryption import AT_ONCE_BYTES
 from cluster.api.access.response_decryption import plain as opened

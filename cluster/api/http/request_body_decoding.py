@@ -7,9 +7,11 @@ MessagePack is converted to JSON first, so the rest of the node handles only one
 from __future__ import annotations
 
 import asyncio
+import functools
+import json
 import re
 from codecs import BOM_UTF8
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
@@ -18,18 +20,10 @@ from msgspec import Raw
 
 from cluster.actors.time_slicing import Slices
 from cluster.api.errors import ProblemError, require_rules
-from cluster.api.http.json_item_count import FIELDS_MAX, crowded_field
-from cluster.api.http.validation_hints import (
-    choices,
-    most_items,
-    parts_of,
-    response_only_fields,
-    rule,
-    similar_field,
-)
 from cluster.api.msgpack_to_json import CHUNK_BYTES, to_json
 from cluster.clock import Clock
 from cluster.machine.base.yielding_generators import Steps, at_once
+from cluster.settings.file_env_and_flags import did_you_mean
 from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from quorate.wire.parsing.text_encodings import decode_text
@@ -321,3 +315,258 @@ class BodyDecoder(Generic[T]):
         if not many or not (is_list or "trailing characters" in problem.detail):
             return problem
         return ProblemError(problem.code, f"{problem.detail}: {many}", pointer=problem.pointer)
+
+
+# -- validation hints ------------------------------------------------------------------------------
+# Builds hints for validation errors, such as allowed values and similar field names, from the JSON
+# Schema of a request.
+#
+# It is used only for invalid or very large requests. Results are cached, because a batch may repeat
+# one mistake ten thousand times. `steps` is always the path to a value in the request.
+
+PARTS_MAX = 6  # the most fields of an object that a hint lists
+WORD_CHARACTERS_MAX = 32  # Longer names resemble no field and are slow to compare.
+
+# Option names from other job queues (lower case, without `_`), mapped to our fields. The first
+# field that the request type has is suggested.
+FOREIGN_NAMES = {
+    "args": ("payload",),
+    "attempts": ("max_retries",),
+    "backoff": ("retry",),
+    "countdown": ("delay_seconds",),
+    "cron": ("schedule",),
+    "data": ("payload",),
+    "eta": ("run_at",),
+    "id": ("unique_key",),
+    "interval": ("every_seconds",),
+    "jobid": ("unique_key", "id"),
+    "kwargs": ("payload",),
+    "maxattempts": ("max_retries",),
+    "params": ("payload",),
+    "pattern": ("schedule",),
+    "repeat": ("schedule",),
+    "retries": ("max_retries",),
+    "singletonkey": ("unique_key",),
+    "task": ("name",),
+    "tz": ("timezone",),
+}
+FIRST = " It does not count the first attempt."
+REMARKS = {"attempts": FIRST, "maxattempts": FIRST}
+
+
+@functools.lru_cache(maxsize=256)
+def choices(kind: Any, steps: tuple[str, ...]) -> str:
+    """Returns the allowed values at this path, as text."""
+    texts: list[str] = []
+    for place in _places(kind, steps):
+        texts.extend(text for text in place.get("enum", ()) if text)
+        if "maximum" in place:
+            texts.append(f"{place['minimum']} to {place['maximum']}")
+    return ", ".join(texts)
+
+
+@functools.cache
+def most_items(kind: Any) -> Mapping[str, int]:
+    """Returns the maximum number of items for each field of `kind` that has such a limit."""
+    found, info = dict[str, int](), msgspec.inspect.type_info(kind)
+    for field in info.fields if isinstance(info, msgspec.inspect.StructType) else ():
+        field_type = field.type
+        for each in (
+            field_type.types if isinstance(field_type, msgspec.inspect.UnionType) else (field_type,)
+        ):
+            most = getattr(each, "max_length", None)
+            if most is not None and not isinstance(each, msgspec.inspect.StrType):
+                found[field.encode_name] = most
+    return found
+
+
+@functools.lru_cache(maxsize=256)
+def rule(kind: Any, steps: tuple[str, ...]) -> str:
+    """Returns the description of the pattern that the value at this path must match."""
+    return " ".join(
+        each.get("description", each["pattern"])
+        for place in _places(kind, steps)
+        for each in (place, place.get("propertyNames", {}))
+        if "pattern" in each
+    )
+
+
+def similar_field(kind: Any, steps: tuple[str, ...]) -> str:
+    """Returns a `: did you mean ...?` hint for an unknown field, or "" if nothing is similar."""
+    # The length is checked first, so that the cache never holds huge names.
+    return "" if len(steps[-1]) > WORD_CHARACTERS_MAX else _similar_field(kind, steps)
+
+
+def parts_of(kind: Any, steps: tuple[str, ...]) -> str:
+    """Returns a hint that lists the fields of the object at this path, or "" if it has many."""
+    names = _fields(kind, steps)
+    return f": write one with {', '.join(names)}" if 0 < len(names) <= PARTS_MAX else ""
+
+
+def response_only_fields(kind: Any, answer: Any, names: Container[str]) -> list[str]:
+    """Returns those of `names` that are fields of the response type but not of the request type."""
+    taken = _fields(kind, ())
+    return [name for name in _fields(answer, ()) if name in names and name not in taken]
+
+
+@functools.lru_cache(maxsize=256)
+def _similar_field(kind: Any, steps: tuple[str, ...]) -> str:
+    *parents, name = steps
+    fields = _fields(kind, tuple(parents))
+    word = name.lower()
+    normalised = word.replace("_", "")
+    meant = [field for field in FOREIGN_NAMES.get(normalised, ()) if field in fields]
+    meant += [field for field in fields if field.startswith(f"{word}_")]  # delay: delay_seconds
+    if meant:
+        return f": did you mean {meant[0]}?{REMARKS.get(normalised, '')}"
+    return did_you_mean(word, fields)
+
+
+@functools.lru_cache(maxsize=64)
+def _fields(kind: Any, steps: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(name for place in _places(kind, steps) for name in place.get("properties", ()))
+
+
+def _places(kind: Any, steps: Iterable[str]) -> list[dict[str, Any]]:
+    """Returns the schemas at this path. A union has several."""
+    roots, parts = msgspec.json.schema_components((kind,), ref_template="{name}")
+    places = _opened(roots, parts)
+    for step in steps:
+        places = _opened([inner for place in places for inner in _inside(place, step)], parts)
+    return places
+
+
+def _opened(schemas: Iterable[dict[str, Any]], parts: dict[str, Any]) -> list[dict[str, Any]]:
+    """Returns the schemas together with the targets of their `$ref` and `anyOf`."""
+    places = list(schemas)
+    for place in places:  # The list grows during the loop.
+        if "$ref" in place:
+            places.append(parts[place["$ref"]])
+        places.extend(place.get("anyOf", ()))
+    return places
+
+
+def _inside(place: dict[str, Any], step: str) -> Iterator[dict[str, Any]]:
+    if step in place.get("properties", {}):
+        yield place["properties"][step]
+    elif isinstance(place.get("additionalProperties"), dict):  # any name, as in `metadata`
+        yield place["additionalProperties"]
+    elif isinstance(place.get("items"), dict):
+        yield place["items"]
+
+
+# -- item count ------------------------------------------------------------------------------------
+# Counts the items of a JSON body without decoding them.
+#
+# A decoder allocates objects before it checks their number. A few MiB of empty objects would block
+# the event loop for seconds, and their memory would not be returned.
+
+COMMA, QUOTE = b',"'
+DEPTH_MAX = 1_000  # no decoder goes deeper
+FIELDS_MAX = 1_000  # per request; the largest request type has about fifty
+MARKS_AT_ONCE, BYTES_AT_ONCE = 4_096, 512 << 10  # work between yields
+HEAD_BYTES = 64 * 1024  # the sample from which the item size is estimated
+# The usual separators between two objects in a JSON list.
+BETWEEN = (b"},{", b"}, {", b"},\n", b"},\r")
+# These match up to the next punctuation mark or the end of a string, in bounded steps.
+_MARK = re.compile(rb'[^"\[\]{},]{0,16384}+(["\[\]{},]?)')
+_TEXT = re.compile(rb'[^"\\]{0,16384}+(?:\\.[^"\\]{0,99}+){0,16}+("?)', re.DOTALL)
+_decode_text = msgspec.json.Decoder(str).decode
+
+
+def has_far_more(raw: bytes, maximum: int) -> Generator[None, None, bool]:
+    """Returns whether the list is so far above `maximum` items that decoding it would be slow. For
+    an ordinary body, only its beginning is scanned."""
+    head, parts = raw[:HEAD_BYTES], len(raw) / HEAD_BYTES
+    if parts < 2 or sum(map(head.count, BETWEEN)) * parts < 2 * maximum:
+        return False  # Most bodies have no nested lists of objects.
+    return (yield from has_more(head, int(2 * maximum / parts))) and (
+        yield from has_more(raw, maximum)
+    )
+
+
+def has_more(raw: bytes, maximum: int) -> Generator[None, None, bool]:
+    """Returns whether the top-level list, or a list in the top-level object, has more than
+    `maximum` items. Stops scanning as soon as it knows."""
+    if raw.count(b",") < maximum:
+        return False
+    commas, inside = 0, 1 if raw[:HEAD_BYTES].lstrip()[:1] == b"[" else 2
+    for mark, _, _, depth in _marks(raw):
+        if not mark:
+            yield
+        elif mark == COMMA and depth == inside:
+            commas += 1
+            if commas >= maximum:
+                return True
+    return False
+
+
+def crowded_field(raw: bytes, most: Mapping[str, int]) -> Generator[None, None, str | None]:
+    """Returns the first field with more items than `most` allows, or None. Returns "" if the object
+    itself has too many fields, counting duplicates."""
+    fields, commas, name = 0, 0, None
+    if raw[:HEAD_BYTES].lstrip()[:1] != b"{":
+        return None
+    for mark, start, end, depth in _marks(raw):
+        if not mark:
+            yield
+        elif mark == QUOTE and depth == 1 and name is None:
+            try:
+                name, commas = _decode_text(raw[start:end]), 0
+            except msgspec.DecodeError:
+                return None  # The decoder will fail here too.
+        elif mark == COMMA and depth == 1:
+            fields, name = fields + 1, None
+            if fields >= FIELDS_MAX:
+                return ""
+        elif mark == COMMA and depth == 2:
+            commas += 1
+            if name is not None and commas >= most.get(name, len(raw)):
+                return name
+    return None
+
+
+def _marks(raw: bytes) -> Iterator[tuple[int, int, int, int]]:
+    """Yields (mark, start, end, depth) for each comma and string in a JSON text. A tuple of zeros
+    tells the caller to let other tasks run."""
+    is_text, at, last_yield_at, begun, depth = False, 0, 0, 0, 0
+    for count in range(len(raw)):
+        if count % MARKS_AT_ONCE == 0 or at - last_yield_at > BYTES_AT_ONCE:
+            last_yield_at = at
+            yield 0, 0, 0, 0
+        found = (_TEXT if is_text else _MARK).match(raw, at)
+        if found is None or found.end() == at or depth > DEPTH_MAX:
+            return
+        at = found.end()
+        if not found[1]:
+            continue  # A long run is matched in several steps.
+        mark = raw[at - 1]
+        if is_text:
+            is_text = False
+            yield QUOTE, begun, at, depth
+        elif mark == QUOTE:
+            is_text, begun = True, at - 1
+        elif mark == COMMA:
+            yield COMMA, at - 1, at, depth
+        else:
+            depth += 1 if mark in b"[{" else -1
+
+
+# -- large numbers ---------------------------------------------------------------------------------
+# Decodes JSON that holds numbers which Python cannot represent.
+#
+# Payloads are stored as the text that was sent, so they may hold 1e999 or an integer of 5,000
+# digits.
+
+
+def decode_any_numbers(text: bytes) -> Any:
+    """Decodes JSON and keeps each unrepresentable number as a `Raw` with its original text. This is
+    several times slower than msgspec, so use it only after msgspec has rejected the text."""
+    return json.loads(text, parse_int=_number, parse_float=_number)
+
+
+def _number(text: str) -> Any:
+    try:
+        return msgspec.json.decode(text)
+    except msgspec.ValidationError:
+        return msgspec.Raw(text)

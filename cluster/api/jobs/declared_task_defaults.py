@@ -29,7 +29,7 @@ from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.queue_scope import ANY, queue_scoped_key
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.keys_and_worker_requirements import are_plain
-from cluster.api.jobs.many.homogeneous_batch import CompactBatch, take_payloads
+from cluster.api.jobs.many.batch_body import CompactBatch, take_payloads
 from cluster.api.jobs.request_to_job_groups import ms, priority_of, retry_of
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views

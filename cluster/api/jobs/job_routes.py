@@ -78,7 +78,7 @@ from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.feature_level_support import RELAYS
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.dead_letters.table import RetryFunctions
+from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.views import JobFilter, JobView

@@ -49,9 +49,8 @@ from cluster.machine.feature_level_support import ISOLATION
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes import table as limits
-from cluster.machine.mailboxes.delivery import is_receive, state_signal
+from cluster.machine.mailboxes.delivery import is_receive, recipient, state_signal
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.mailboxes.sending import recipient
 from cluster.machine.mailboxes.table import MAILBOX, Mailbox, Message, Published
 from quorate.wire import mailboxes as wire
 from quorate.wire.base import WAIT_SECONDS_MAX, Page

@@ -21,7 +21,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.feature_level_support import RELAYS, SHARING
 from cluster.machine.jobs import wait_reasons
-from cluster.machine.jobs.change_commands import ChangeJob
+from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.description_and_metadata import read_notes
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobView

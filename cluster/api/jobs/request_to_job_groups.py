@@ -17,16 +17,16 @@ from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.errors import ProblemError, require_rules
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
-from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.description_and_metadata import extras_of, notes_of
 from cluster.api.jobs.keys_and_worker_requirements import (
     are_labels,
     is_keyed,
+    keys_of,
     only_keys,
     without_keys,
 )
-from cluster.api.jobs.lock_and_key_parsing import locks_of, needs_of
 from cluster.api.jobs.lookup_and_listing import parse_job_id
-from cluster.api.jobs.many.homogeneous_batch import (
+from cluster.api.jobs.many.batch_body import (
     CompactBatch,
     Grouped,
     cache_last_spec,
@@ -44,7 +44,7 @@ from cluster.machine.commands import (
     JobGroup,
     MixedGroup,
 )
-from cluster.machine.jobs.links.commands import Callback, DatedGroup, Dependency, LinkedGroup
+from cluster.machine.jobs.links.commands import Callback, DatedGroup, Dependency, LinkedGroup, Needs
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.time.correct_one_timestamp import unnamed
@@ -528,3 +528,21 @@ def _mix(groups: list[JobGroup], priorities: bytearray | None) -> None:
             last.spec, last.payloads, last.run_at_ms, last.expires_at_ms, last.deadline_ms,
             priorities=bytes(priorities),
         )  # fmt: skip
+
+
+# -- lock and key parsing --------------------------------------------------------------------------
+# Reads the locks, keys and notes of a job request.
+
+
+def locks_of(request: JobRequest | LaterRequest) -> tuple[str, ...]:
+    """Returns the request's lock names. A lock that is named n times takes n of its permits."""
+    return tuple(
+        own(check_label(name, f"/locks/{n}")) for n, name in enumerate(request.locks or ())
+    )
+
+
+def needs_of(request: LaterRequest) -> Needs | None:
+    """Returns the locks, keys and notes of a job that the cluster submits later, such as a
+    follow-up job, or None if it has none."""
+    locks, keys, notes = locks_of(request), keys_of(request), notes_of(request)
+    return Needs(locks, keys, notes) if locks or notes or keys is not None else None

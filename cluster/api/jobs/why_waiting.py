@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Literal
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.error_redaction import shown_error
+from cluster.api.access.payload_redaction import shown_error
 from cluster.api.access.principals import WHO
 from cluster.api.access.response_decryption import plain_text
 from cluster.api.access.role_permissions import READ_QUEUE
@@ -29,8 +29,13 @@ from cluster.machine.locks import Lock
 from cluster.machine.queue_and_task_controls import EVERY
 from cluster.machine.views import JobView
 from cluster.machine.workers import table
-from cluster.machine.workers.job_requirements import PARTS, Wants, amount_text, release_of
-from cluster.machine.workers.requirement_checks import NO_RELEASE
+from cluster.machine.workers.job_requirements import (
+    NO_RELEASE,
+    PARTS,
+    Wants,
+    amount_text,
+    release_of,
+)
 from cluster.policy.dispatch import blocking_gates
 from cluster.policy.load_shedding import HELD_FROM
 from cluster.projections.gate_facts_from_job_view import facts_of

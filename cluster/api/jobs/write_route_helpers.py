@@ -15,9 +15,8 @@ from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.proposals.submission_merging import may_gather
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.follow_up_queue_scope import require_follow_ups
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import apart, request_key_of
+from cluster.api.access.queue_scope import apart, request_key_of, require_follow_ups
 from cluster.api.access.tenant_name_prefixes import own
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, refusal

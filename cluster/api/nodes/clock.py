@@ -4,7 +4,7 @@ back a cluster time that ran ahead."""
 from __future__ import annotations
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time.peer_clocks import ClockAnswer
+from cluster.actors.time.clock_skew_monitor import ClockAnswer
 from cluster.api.access.role_permissions import ADMIN, OPEN, READ, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.http.consistency import prove

@@ -8,9 +8,8 @@ from cluster.api.access.auth_middleware import access_state
 from cluster.api.access.role_permissions import ADMIN, READ_QUEUE, Need
 from cluster.api.endpoint_framework import Call, Consistency, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.nodes.health import warnings_of
+from cluster.api.nodes.health import failing_checks, warnings_of
 from cluster.api.nodes.members import generation, members_of, regions_view
-from cluster.api.nodes.readiness import failing
 from cluster.consensus import TransferError
 from cluster.machine import views
 from quorate.wire.cluster import (
@@ -50,7 +49,7 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
         role=status["role"],
         is_leader=raft.is_leader,
         has_quorum=raft.leader_id is not None,
-        ready=not failing(call.services),
+        ready=not failing_checks(call.services),
         term=status["term"],
         epoch=status["epoch"],
         applied_index=raft.applied_index,

@@ -18,10 +18,9 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.health import warnings_of
-from cluster.api.nodes.readiness import checks_of
+from cluster.api.nodes.health import checks_of, warnings_of
 from cluster.settings import Settings
-from cluster.vitals.stack_dumps import task_stacks, thread_stacks
+from cluster.vitals.event_loop_watchdog import task_stacks, thread_stacks
 from quorate.wire.health import DebugAnswer, DebugFile
 from quorate.wire.installed_package_version import release_of
 

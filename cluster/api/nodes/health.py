@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.actors.maintenance.missing_leader_logging import reached
 from cluster.actors.services_for_api import Services
 from cluster.api.access.no_auth_warning import access_warnings
 from cluster.api.access.principals import UNAUTHENTICATED, WHO
@@ -10,7 +11,7 @@ from cluster.api.access.secrets import secret_warnings
 from cluster.api.channels import channel_warnings
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.nodes.readiness import checks_of, failing
+from cluster.machine import views
 from quorate.wire.health import HealthAnswer
 
 routes = Routes("health")
@@ -57,7 +58,7 @@ async def livez(call: Call[None, Query]) -> HealthAnswer:
     problems=("not_ready",),
 )
 async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
-    wrong = failing(call.services)
+    wrong = failing_checks(call.services)
     if wrong:
         raise ProblemError("not_ready", wrong)
     # Every node has the same steps, so a lack of room is no reason to send clients elsewhere.
@@ -69,3 +70,78 @@ async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
     return HealthAnswer(
         "ok", checks, public if WHO.get() == UNAUTHENTICATED else warnings_of(call.services)
     )
+
+
+# -- readiness -------------------------------------------------------------------------------------
+# The readiness checks of a node. Each failed check gives a reason.
+
+
+def checks_of(services: Services) -> dict[str, str]:
+    """Maps each check's name to the reason why it fails, or to "" if it passes."""
+    checks = {
+        "leader_known": _leader_known(services),
+        "epoch_open": _epoch_open(services),
+        "caught_up": _caught_up(services),
+        "disk_takes_writes": _disk_takes_writes(services),
+        "not_draining": "this node is stopping" if services.draining else "",
+    }
+    if services.settings.access_key_file is not None:
+        checks["first_key_known"] = _first_key_known(services)
+    return checks
+
+
+def failing_checks(services: Services) -> str:
+    """Returns the failed checks in one line, or "" if the node is ready."""
+    checks = checks_of(services)
+    return "; ".join(f"{name}: {reason}" for name, reason in checks.items() if reason)
+
+
+def _leader_known(services: Services) -> str:
+    if services.raft.leader_id is not None:
+        return ""
+    message = "no leader is known here"
+    # Do not reveal the members' addresses to a caller without a key.
+    return message if WHO.get() == UNAUTHENTICATED else f"{message}, {reached(services.raft)}"
+
+
+def _epoch_open(services: Services) -> str:
+    """Returns why this node is elected but does not lead yet, or an empty string. A node that was
+    elected leads only once its first entry is committed and applied."""
+    raft = services.raft
+    if raft.leader_id != raft.node_id or raft.is_leader:
+        return ""
+    if services.region_watch is not None and raft.lacks_lease:
+        return "this node was elected, and waits for the standby to renew the lease"
+    if services.clocks.standing in ("unconfirmed", "refused"):
+        return (
+            "this node was elected, and waits for a majority to confirm its clock before it leads"
+        )
+    return "this node was elected, and waits for a majority to store its first log entry"
+
+
+def _caught_up(services: Services) -> str:
+    raft = services.raft
+    if raft.caught_up or raft.leader_id is None:  # `leader_known` reports a missing leader.
+        return ""
+    how_far = f"{raft.applied_index} of {raft.commit_index} committed entries are applied"
+    # An interrupted snapshot transfer may linger forever, so it alone does not fail the check.
+    return how_far + ", a snapshot is arriving" * raft.health.snapshot_is_arriving
+
+
+def _first_key_known(services: Services) -> str:
+    """Fails on a leader that has not stored the first key yet, and so refuses requests that need a
+    key. A follower always passes: its leader may not have the setting yet, and a rolling restart
+    must be able to reach that leader."""
+    if views.opening(services.raft.state) is not None or not services.raft.is_leader:
+        return ""
+    return "the key in access_key_file is not stored in the cluster yet"
+
+
+def _disk_takes_writes(services: Services) -> str:
+    """Fails if the disk is full or stalled. Other disk errors end the process."""
+    health = services.raft.health
+    if health.disk_is_full:
+        return "the disk is full: no entries are taken until it has space"
+    if health.disk_stall_ms and health.disk_silent_ms > health.disk_stall_ms:
+        return f"the disk has not answered for {health.disk_silent_ms / 1000:.1f} s"
+    return ""

@@ -7,8 +7,7 @@ import ssl
 import aiohttp
 import msgspec
 
-from cluster.actors.time.clock_skew_monitor import PeerClockError
-from cluster.actors.time.peer_clocks import ClockAnswer
+from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError
 
 READING_PATH = "/v1/cluster/clock/reading"
 ANSWER_BYTES_MAX = 4_096

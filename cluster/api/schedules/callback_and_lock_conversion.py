@@ -14,8 +14,7 @@ from cluster.api.access.response_decryption import plain
 from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import retry_answer, seconds_or_none
-from cluster.api.jobs.lock_and_key_parsing import needs_of
-from cluster.api.jobs.request_to_job_groups import callback_of
+from cluster.api.jobs.request_to_job_groups import callback_of, needs_of
 from cluster.machine.commands import PutLinkedSchedule, PutSchedule
 from cluster.machine.feature_level_support import SHARING
 from cluster.machine.jobs.created_by_tag import split_tags

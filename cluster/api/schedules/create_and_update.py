@@ -28,8 +28,7 @@ from cluster.api.access.quota_enforcement import room_for_schedule
 from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.http.large_json_numbers import decode_any_numbers
-from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from cluster.api.http.request_body_decoding import BodyDecoder, decode_any_numbers, encode_json
 from cluster.api.jobs.declared_task_defaults import (
     FOLLOW_UPS,
     OPTIONS,

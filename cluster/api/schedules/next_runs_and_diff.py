@@ -15,8 +15,7 @@ from cluster.api.access.tenant_name_prefixes import shown
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lock_and_key_parsing import needs_of
-from cluster.api.jobs.request_to_job_groups import callback_of, instant_ms, spec_of
+from cluster.api.jobs.request_to_job_groups import callback_of, instant_ms, needs_of, spec_of
 from cluster.api.schedules.create_and_update import changed_request, command_for, find
 from cluster.api.schedules.query_parameters import DiffQuery, NextQuery
 from cluster.api.schedules.render import definition_of, explanation, field_changes, timestamp_text

@@ -11,8 +11,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.payload_redaction import HIDDEN_CHANGES, hidden
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.access.tenant_name_prefixes import shown
-from cluster.api.http.large_json_numbers import decode_any_numbers
-from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.http.request_body_decoding import decode_any_numbers, encode_json
 from cluster.api.job_rendering import NULL, retry_answer, seconds_or_none, time_field, time_text
 from cluster.api.schedules.callback_and_lock_conversion import (
     NEEDS_NOTHING,

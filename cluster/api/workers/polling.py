@@ -30,7 +30,7 @@ from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, cut_log
 from cluster.api.workers.list_and_drain_routes import parse_own, unknown_worker
 from cluster.api.workers.record_cpu_and_memory import measure_end
 from cluster.machine import views
-from cluster.machine.durable.stop_child_with_compensation import may_finish
+from cluster.machine.durable.cleanup_on_cancel import may_finish
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment

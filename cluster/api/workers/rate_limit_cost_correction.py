@@ -12,7 +12,7 @@ from cluster.api.workers.polling import report_of
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import SHARING
-from cluster.machine.jobs.change_commands import CorrectCost
+from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.rate_limit_cost_correction import loses_places
 from quorate.wire.workers import UsedRequest
 

@@ -33,7 +33,7 @@ from cluster.api.workers.frame_codec import BadFrame, Results
 from cluster.api.workers.frame_queue import FrameQueue
 from cluster.api.workers.record_cpu_and_memory import StreamMeasures
 from cluster.api.workers.result_commits import ReportIntake
-from cluster.machine.durable.stop_child_with_compensation import may_finish
+from cluster.machine.durable.cleanup_on_cancel import may_finish
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.shared_value_types import WorkerSpec

@@ -1,7 +1,7 @@
 """Converts a stored `SubmitWorkflow` back into the request that submits it again.
 
-The log has only the plans that `plans_of` built, so this module is the inverse of that and of
-`flatten_nested_workflows`. It checks its result by building the plans again. A workflow with a
+The log has only the plans that `plans_of` built, so this module is the inverse of that and of its
+flattening of nested workflows. It checks its result by building the plans again. A workflow with a
 feature that this module does not know is therefore reported as not convertible, and never submitted
 with changes.
 """

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.follow_up_queue_scope import require_follow_ups
 from cluster.api.access.principals import WHO
+from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, require_level

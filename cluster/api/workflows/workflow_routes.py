@@ -11,15 +11,14 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 from aiohttp import web
-from msgspec import Meta
+from msgspec import UNSET, Meta, Raw
 
 from cluster.actors.payloads.tenant_key_cache import KeyMissing
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.error_redaction import shown_cause
-from cluster.api.access.follow_up_queue_scope import require_follow_ups
+from cluster.api.access.payload_redaction import shown_cause
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import key_as_given, stored_workflow_key
+from cluster.api.access.queue_scope import key_as_given, require_follow_ups, stored_workflow_key
 from cluster.api.access.response_decryption import plain
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import own, shown
@@ -41,7 +40,6 @@ from cluster.api.jobs.write_route_helpers import (
     request_key,
 )
 from cluster.api.shared_query_types import PageQuery, WaitQuery
-from cluster.api.workflows.event_secret_escaping import quote_event_data
 from cluster.api.workflows.validate_and_plan_steps import plans_of
 from cluster.machine import views as job_views
 from cluster.machine.command_results import Rejected, Submitted
@@ -59,7 +57,9 @@ from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Instant
+from quorate.wire.parsing.stored_secret_references import MARK, strings_in, with_strings_quoted
 from quorate.wire.parsing.trace_context_in_payload import split_origin
+from quorate.wire.workflows import StepRequest, WorkflowRequest
 
 routes = Routes("workflows")
 
@@ -478,3 +478,33 @@ def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire
         wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,
         marked=step.marked, reruns=step.reruns,
     )  # fmt: skip
+
+
+# -- event secret escaping -------------------------------------------------------------------------
+# Escapes text that looks like a reference to a secret in an event's data, so that the sender of an
+# event cannot make the workflow that it starts read a secret.
+#
+# `app.on(...)(flow)` starts a job named `begin <flow>`. That job decodes the event and submits the
+# workflow with the key `job <id>`, which loses the quoting. The node restores it, so that workers
+# of older releases are covered too.
+
+_KEY = re.compile(r"job ([0-9]{1,18})")
+
+
+def quote_event_data(services: Services, request: WorkflowRequest) -> None:
+    """Quotes the event's strings in the request's payloads, if a `begin <flow>` job sent it."""
+    found = _KEY.fullmatch(request.key or "")
+    job = job_views.job(services.raft.state, int(found[1])) if found else None
+    if job is None or job.spec.name != f"begin {request.name}":
+        return
+    if WHO.get().sees(job.spec.queue) and (strings := strings_in(plain(services, job.payload))):
+        _quote(request.steps, strings)
+
+
+def _quote(steps: Sequence[StepRequest], strings: set[str]) -> None:
+    for step in steps:
+        if step.payload is not UNSET and MARK in (text := bytes(step.payload)):
+            step.payload = Raw(with_strings_quoted(text, strings))
+        if step.each is not UNSET and MARK in (text := bytes(step.each)):
+            step.each = Raw(with_strings_quoted(text, strings))
+        _quote(step.workflow or (), strings)

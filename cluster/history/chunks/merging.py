@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.history import hourly_and_daily_totals, totals_writer
+from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec, inverted_index
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import Inserts
@@ -93,7 +93,7 @@ class Merger:
         for found in self._totals.steps():
             if found is not None:
                 with self._writer.lock, transaction(self._writer.db):
-                    totals_writer.write_totals(self._writer.db, *found)
+                    hourly_and_daily_totals.write_totals(self._writer.db, *found)
             yield
 
     def _post(self) -> Iterator[None]:

@@ -20,15 +20,15 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from cluster.history import corrupt_chunk_quarantine, schedule_runs, step_journals
+from cluster.history import corruption_recovery, schedule_runs, step_journals
 from cluster.history.chunks import chunk_codec, merging
 from cluster.history.chunks.chunk_codec import Chunk, gathered
 from cluster.history.chunks.inserts import BAND_BITS, Inserts
-from cluster.history.file_recovery import is_broken, renew
+from cluster.history.corruption_recovery import is_broken, renew
 from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.schema import failure, transaction
 from cluster.history.sqlite_store import Store, WriteProgress
-from cluster.history.transfer import gaps, message_builder
+from cluster.history.transfer import gaps, transfer_message
 from cluster.history.transfer.gap_tracker import MissingHistory
 from cluster.history.transfer.gaps import Gap, LogPlace
 from cluster.history.transfer.transfer_message import (
@@ -77,7 +77,7 @@ class Exchange:
         self._writer = writer
         self._missing = lacks
         self._on_gap = on_gap
-        self._unrepaired = corrupt_chunk_quarantine.DamageLog()
+        self._unrepaired = corruption_recovery.DamageLog()
         self._store: Store | None = None
         self.readers: Sequence[Store] = ()  # all other connections to the file
         self._renewing: asyncio.Task[bool] | None = None
@@ -187,7 +187,7 @@ class Exchange:
         pending = self._missing.pending()
 
         def take_out(store: Store) -> list[Gap]:
-            corrupt_chunk_quarantine.take_out(store.db, self._path, chunk_id)
+            corruption_recovery.take_out(store.db, self._path, chunk_id)
             return gaps.read(store.db)
 
         self._missing.learn(await self._change(take_out), pending)
@@ -242,7 +242,9 @@ class Exchange:
             for first, last in gaps.between(standing.complete_to, lacking):
                 if first <= start.entry <= last:
                     end = min(last, last_index)
-                    message = message_builder.cut(store.db, store.chunk, start, end, since_ms)
+                    message = transfer_message.build_message(
+                        store.db, store.chunk, start, end, since_ms
+                    )
                     return message.rows, seal.close(message)
         raise RangeMissingError(
             f"this node's job history lacks log entry {start.entry}, so it cannot send the jobs "

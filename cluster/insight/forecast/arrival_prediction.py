@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 
-from cluster.history.hourly_and_daily_totals import DAY_MS
-from cluster.history.retry_and_arrival_totals import DUE_STEP_MS
+from cluster.history.hourly_and_daily_totals import DAY_MS, DUE_STEP_MS
 
 Lane = tuple[str, str]  # queue and task
 

@@ -40,10 +40,10 @@ from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError,
 from cluster.insight.forecast.historical_job_statistics import DAYS, RunStatistics
 from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, run_forecast
 from cluster.insight.forecast.simulation_input import build_input
-from cluster.insight.forecast.worker_count_prediction import PoolSizePredictor
 from cluster.insight.forecast.worker_pools import (
     ANYBODY,
     ForecastPools,
+    PoolSizePredictor,
     RequestedSize,
     UnknownPoolError,
     Viewer,

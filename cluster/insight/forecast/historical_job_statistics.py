@@ -6,8 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from cluster.history.hourly_and_daily_totals import EncodedTotals, Total
-from cluster.history.retry_and_arrival_totals import RetryTotals
+from cluster.history.hourly_and_daily_totals import EncodedTotals, RetryTotals, Total
 from cluster.insight.forecast.arrival_prediction import Arrivals, Lane
 
 DAYS = 30  # fallback period for tasks that have not run recently

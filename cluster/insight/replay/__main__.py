@@ -25,10 +25,8 @@ from quorate.wire.self_cleaning_temp_folders import OwnFolder
 from .anonymize_log import Masks
 from .bisect import Found, Range, find
 from .condition_language import ConditionError, parse_condition
-from .default_incident_condition import guess
-from .extract_operator_actions import OperatorAction
-from .incident_file import export, unpack
-from .operator_action_text import words_of
+from .incident_file import default_condition, export, unpack
+from .operator_actions import OperatorAction, words_of
 from .recorded_log import IdlePeriod, RecordedLog, leading_to, open_record, with_quiet_end
 from .upgrade_rehearsal import DigestMark, rehearse
 
@@ -143,7 +141,7 @@ def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
         return {}, 0
     record = _opened(args, wanted, scratch)
     masks = None if args.open else Masks()
-    until = args.until or guess(record, wanted)
+    until = args.until or default_condition(record, wanted)
     incident = export(record, until, wanted, args.into, scratch, masks)
     with OwnFolder("quorate-past-") as folder:
         result = replay_incident(args.into, folder)

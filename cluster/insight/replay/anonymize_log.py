@@ -23,7 +23,7 @@ from cluster.machine.access.tenants import SetQuotas
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
-from cluster.machine.jobs.change_commands import ChangeJob, Remade
+from cluster.machine.jobs.commands import ChangeJob, Remade
 from cluster.machine.jobs.created_by_tag import MARK
 from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, joined_payloads
 

@@ -15,13 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine import views
-from cluster.machine.incarnation.counter_values_after_restore import IDS_APART
+from cluster.machine.ids_after_restore import IDS_APART
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 from .condition_language import NamedResource, OldestJobCondition, parse_condition, similar_names
-from .extract_operator_actions import CLUSTER, ActionCollector, OperatorAction
+from .operator_actions import CLUSTER, ActionCollector, OperatorAction
 from .recorded_log import RecordedLog, StartingState, Step, replay
 
 MINUTE_MS = 60_000

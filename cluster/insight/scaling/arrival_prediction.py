@@ -14,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, EncodedTotals, stored
+from cluster.history.hourly_and_daily_totals import DUE_STEP_MS as STEP_MS
 from cluster.history.record_types import HistoryError
-from cluster.history.retry_and_arrival_totals import DUE_STEP_MS as STEP_MS
 from cluster.machine.queue_and_task_controls import MESSAGES
 
 if TYPE_CHECKING:

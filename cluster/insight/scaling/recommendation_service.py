@@ -12,11 +12,10 @@ from zlib import crc32
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
-from cluster.insight.scaling.pools_across_releases import LabelledPools, SameCode
 from cluster.insight.scaling.run_time_estimates import Read, RunTimes
 from cluster.insight.scaling.slot_demand import SlotDemand, expect, needs
 from cluster.insight.scaling.waiting_job_counts import DemandGroup, waiting
-from cluster.insight.scaling.worker_pools import build_pools
+from cluster.insight.scaling.worker_pools import LabelledPools, SameCode, build_pools
 from cluster.machine.time.soon_due_estimate import Kind, coming
 from cluster.machine.workers.job_requirements import RESOURCE
 from cluster.machine.workers.remembered_pools import PoolKey, pool_of

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
-from cluster.history.retry_and_arrival_totals import DUE_STEP_MS
+from cluster.history.hourly_and_daily_totals import DUE_STEP_MS
 from cluster.insight.scaling.run_time_estimates import RunTimes
 from cluster.insight.scaling.waiting_job_counts import DemandGroup, Limits
 from cluster.insight.scaling.worker_pools import Pool, WorkerPools

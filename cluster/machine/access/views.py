@@ -10,7 +10,7 @@ from cluster.machine.access.payload_encryption_keys import PayloadKeys
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
-from cluster.machine.audit.older_entries_per_tenant import AuditShares
+from cluster.machine.audit.trail import AuditShares
 from cluster.machine.base.sorted_dict import PORTION, Search
 from cluster.machine.state import State
 

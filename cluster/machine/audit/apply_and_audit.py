@@ -10,8 +10,7 @@ import msgspec
 
 from cluster.machine import commands as c
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
-from cluster.machine.audit.older_entries_per_tenant import AuditShares
-from cluster.machine.audit.trail import NULL, NoteAct, Signed
+from cluster.machine.audit.trail import NULL, AuditShares, NoteAct, Signed
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.resource_type import AuditView
 from cluster.machine.base.yielding_generators import at_once

@@ -1,8 +1,7 @@
 """Declares the resource type of the audit trail: its tables and commands."""
 
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
-from cluster.machine.audit.older_entries_per_tenant import AuditShares
-from cluster.machine.audit.trail import Audit, NoteAct, Signed
+from cluster.machine.audit.trail import Audit, AuditShares, NoteAct, Signed
 from cluster.machine.base.feature_levels import HOLDS, SHARING
 from cluster.machine.base.resource_type import ResourceType
 

@@ -20,10 +20,9 @@ from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
-from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
+from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
 from cluster.machine.durable.step_journal import BROKEN, ENDED, Call, Function, Wait
 from cluster.machine.durable.steps_kept_on_retry import REPAIRED, followed, mark_undone, repeat
-from cluster.machine.durable.stop_child_with_compensation import ask_to_stop
 from cluster.machine.durable.wakeups import end_wait, functions
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle

@@ -9,8 +9,7 @@ from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_de
 from cluster.machine.jobs.keys.limit_key_table import asks_of
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants
-from cluster.machine.workers.requirement_checks import RequirementChecker
+from cluster.machine.workers.job_requirements import RequirementChecker, Wants
 
 if TYPE_CHECKING:
     from cluster.machine.views import JobView

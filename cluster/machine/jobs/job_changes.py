@@ -1,4 +1,4 @@
-"""Changes the payload, options or due time of a pending job.
+"""Changes the payload, options or due time of a pending job, or replaces its whole definition.
 
 A ready job is withdrawn and becomes ready again shortly afterwards. An assignment that is in
 flight, and was based on the old values, is therefore refused.
@@ -7,18 +7,20 @@ flight, and was based on the old values, is therefore refused.
 from __future__ import annotations
 
 import zlib
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import at_once
-from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.command_results import DONE, PerJob, Rejected, Result
 from cluster.machine.durable.child_calls import cancel_calls
 from cluster.machine.durable.steps_kept_on_retry import has_begun, repeat
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.change_commands import ChangeJob
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import leave_cache
+from cluster.machine.jobs.commands import ChangeJob, HoldJobs, Remade, RemakeJobs
+from cluster.machine.jobs.dead_letters import RetryJobs, replay_refusal, revive
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, leave_cache
 from cluster.machine.jobs.links.priority_inheritance import (
     PENDING,
     SHORT_DELAY_MS,
@@ -27,10 +29,19 @@ from cluster.machine.jobs.links.priority_inheritance import (
     waited_for,
     withdraw_ready_job,
 )
-from cluster.machine.shared_value_types import changed_spec
+from cluster.machine.shared_value_types import JobChanges, changed_spec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import DUE
+
+if TYPE_CHECKING:
+    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.jobs.dead_letters import DeadJob
+    from cluster.machine.jobs.keys.limit_key_table import JobKey
+    from cluster.machine.shared_value_types import JobSpec
+    from cluster.machine.tables import JobExtra
+    from cluster.machine.workers.job_requirements import Wants
+
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -105,3 +116,155 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
         tables.job_notes.put(job.id, command.notes)
     if run_at_ms is not None:
         run_at(state, job, run_at_ms)
+
+
+# -- replace job definition ------------------------------------------------------------------------
+# Gives pending or failed jobs a new definition, such as another version of their template.
+#
+# Each job changes atomically. A job that has started or was changed in the meantime is left as it
+# is.
+
+HELD_AT_ONCE, REMADE_AT_ONCE = 500, 200
+
+
+class CurrentDefinition(NamedTuple):
+    """The current definition of a pending job or dead letter. `version` is for `Remade.before`."""
+
+    spec: JobSpec
+    payload: bytes
+    keys: tuple[JobKey, ...]
+    wants: Wants | None
+    notes: bytes
+    unique_key: str
+    version: int
+
+
+def made(state: State, job_id: int) -> CurrentDefinition | None:
+    """Return the definition of a pending job or dead letter, or None for any other job."""
+    job, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
+    if job is not None and job.state not in PENDING:
+        return None
+    row: Job | None = job if job is not None or dead is None else dead.job
+    if row is None:
+        return None
+    keys, wants = state.tables.job_keys.of(job_id), state.tables.job_keys.wants(job_id)
+    unique_key = row.extra.unique_key if row.extra is not None else ""
+    notes, version = state.tables.job_notes.of(job_id), version_of(state, row)
+    return CurrentDefinition(row.kind.spec, row.payload, keys, wants, notes, unique_key, version)
+
+
+def spec_of(state: State, job_id: int) -> JobSpec | None:
+    job = state.tables.jobs.get(job_id)
+    return None if job is None else job.kind.spec
+
+
+@reduces(HoldJobs)
+def hold_jobs(state: State, command: HoldJobs, effects: Effects) -> Steps[Result]:
+    codes = list[int]()
+    for job_id in command.job_ids:
+        if codes and len(codes) % HELD_AT_ONCE == 0:
+            yield
+        job = state.tables.jobs.get(job_id)
+        if job is not None and command.held_ms:
+            is_meant = job.state in PENDING and job.run_at_ms == command.held_ms
+        else:
+            is_meant = job is not None and job.state == lifecycle.READY
+        own = state.own(job_id) if is_meant else None
+        if own is not None:
+            own = withdraw_ready_job(state, own, effects) if own.state == lifecycle.READY else own
+            run_at(state, own, command.until_ms)
+        codes.append(0 if own is not None else int(Rejected.NOT_READY))
+    return PerJob(codes)
+
+
+@reduces(RemakeJobs)
+def remake_jobs(state: State, command: RemakeJobs, effects: Effects) -> Steps[Result]:
+    codes = list[int]()
+    for each in command.jobs:
+        if codes and len(codes) % REMADE_AT_ONCE == 0:
+            yield
+        spec = command.specs[each.spec]
+        dead = state.tables.dead.get(each.job_id)
+        if dead is not None:
+            refused = _replay(state, dead, each, spec, effects)
+        else:
+            refused = _remake(state, each, spec, effects)
+        codes.append(int(refused or 0))
+    return PerJob(codes)
+
+
+def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Rejected | None:
+    job = state.tables.jobs.get(each.job_id)
+    if job is None:
+        known = 0 < each.job_id < state.next_job_id
+        return Rejected.FINISHED if known else Rejected.UNKNOWN_JOB
+    if job.state not in PENDING or (each.payload is not None and has_begun(state, job.id)):
+        return Rejected.NOT_READY
+    if version_of(state, job) != each.before:
+        return Rejected.STALE_VERSION
+    old = job.kind.spec
+    if job.run_at_ms == lifecycle.FOR_JOBS_MS and spec.queue != old.queue:
+        return Rejected.IN_USE  # it waits for other jobs or for locks
+    if not _can_rename(state, job, each.unique_key):
+        return Rejected.CONFLICT
+    own = state.own(each.job_id)
+    assert own is not None
+    if own.state == lifecycle.READY:
+        own = withdraw_ready_job(state, own, effects)
+    if each.unique_key and own.extra is not None and own.extra.unique_key:
+        _free_key(state, own.extra, own.id)
+        own.extra.unique_key = each.unique_key
+        hold_unique(state, each.unique_key, own.id)
+    was_away = each.payload is not None and repay(state, own, each.payload, effects)
+    if was_away or each.is_held:
+        run_at(state, own, 0)
+    respec(state, own, spec)
+    if spec.priority != old.priority:
+        raise_priority(state, waited_for(state, own.id), spec.priority, effects)
+    _give_needs(state, each)
+    return None
+
+
+def _replay(
+    state: State, dead: DeadJob, each: Remade, spec: JobSpec, effects: Effects
+) -> Rejected | None:
+    if version_of(state, dead.job) != each.before:
+        return Rejected.STALE_VERSION
+    retry = RetryJobs([each.job_id], 0, JobChanges(each.payload))
+    if (refused := replay_refusal(state, dead, retry)) is not None:
+        return refused
+    if not _can_rename(state, dead.job, each.unique_key):
+        return Rejected.CONFLICT
+    extra, unique_key = dead.job.extra, ""
+    if each.unique_key and extra is not None and extra.unique_key:
+        _free_key(state, extra, each.job_id)
+        unique_key = each.unique_key
+    revive(state, dead, retry, effects, spec, unique_key)
+    _give_needs(state, each)
+    return None
+
+
+def _can_rename(state: State, job: Job, unique_key: str) -> bool:
+    """Return whether the job can switch to this unique key. The key must be free, and no job may be
+    queued before or behind this one under the old key."""
+    if not unique_key:
+        return True
+    held, dependents = state.tables.uniques.get(unique_key), state.tables.dependents
+    is_free = held is None or held.job_id == job.id
+    return is_free and not dependents.before(job.id) and not dependents.behind(job.id)
+
+
+def _free_key(state: State, extra: JobExtra, job_id: int) -> None:
+    record = state.tables.uniques.get(extra.unique_key)
+    if record is not None and record.job_id == job_id:
+        del state.tables.uniques[extra.unique_key]
+
+
+def _give_needs(state: State, each: Remade) -> None:
+    keys = state.tables.job_keys
+    if keys.jobs:
+        keys.drop(each.job_id)
+    if each.keys is not None:
+        keys.put(each.job_id, each.keys)
+    if each.notes is not None:
+        state.tables.job_notes.put(each.job_id, each.notes)

@@ -18,7 +18,6 @@ from cluster.machine.base.feature_levels import (
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
-from cluster.machine.jobs.change_commands import ChangeJob, CorrectCost, HoldJobs, RemakeJobs
 from cluster.machine.jobs.commands import (
     AssignJobs,
     AssignMany,
@@ -26,20 +25,19 @@ from cluster.machine.jobs.commands import (
     AssignRun,
     AssignSubmitted,
     CancelJobs,
+    ChangeJob,
     CompleteJobs,
     CompleteMany,
+    CorrectCost,
     ExpireOfRelease,
     FailByOutage,
     FailJobs,
+    HoldJobs,
     PostponeJobs,
     ReleaseJobs,
+    RemakeJobs,
 )
-from cluster.machine.jobs.dead_letters.table import (
-    DeadLetters,
-    PurgeDead,
-    RetryFunctions,
-    RetryJobs,
-)
+from cluster.machine.jobs.dead_letters import DeadLetters, PurgeDead, RetryFunctions, RetryJobs
 from cluster.machine.jobs.description_and_metadata import JobNotes, NoteJobs
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyColumns, KeyJobs
@@ -160,7 +158,6 @@ RESOURCE_TYPE = ResourceType(
         "jobs.keys.attach_limit_keys",
         "jobs.links.dependencies_and_callbacks",
         "jobs.links.follow_up_immediate_dispatch",
-        "jobs.replace_job_definition",
         "jobs.submit_and_cancel",
     ),
     look=_audit_view,

@@ -18,8 +18,12 @@ from cluster.machine.commands import (
     SubmitMixed,
 )
 from cluster.machine.durable import steps_kept_on_retry
-from cluster.machine.durable.cleanup_on_cancel import begin_clean_up, cleans_up
-from cluster.machine.durable.stop_child_with_compensation import ask_to_stop, must_report
+from cluster.machine.durable.cleanup_on_cancel import (
+    ask_to_stop,
+    begin_clean_up,
+    cleans_up,
+    must_report,
+)
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, extra_of

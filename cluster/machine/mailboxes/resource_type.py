@@ -57,7 +57,7 @@ RESOURCE_TYPE = ResourceType(
     level=ISOLATION,
     tables=(Mailboxes,),
     commands=(SendMessage,),
-    reducers=("mailboxes.sending", "mailboxes.mailbox_retention"),
+    reducers=("mailboxes.delivery",),
     forget=_forget,
     refusals={
         Rejected.MAILBOX_CLOSED: (

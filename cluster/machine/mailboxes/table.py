@@ -1,4 +1,5 @@
-"""The table of mailboxes. Payloads are JSON text, possibly in encrypted envelopes."""
+"""The table of mailboxes, and their retention after a job ends. Payloads are JSON text, possibly in
+encrypted envelopes."""
 
 from __future__ import annotations
 
@@ -12,10 +13,19 @@ from sortedcontainers import SortedList
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.durable.step_journal import COMPLETED, Record
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched, Watcher
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.links.notify_dependents_of_job_end import (
+    IMMEDIATE_WATCHER_KINDS,
+    Watched,
+    Watcher,
+    on_end,
+)
 
 if TYPE_CHECKING:
+    from cluster.machine.effects import Effects, Finished
+    from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import Shift
+
 
 MAILBOX = "\x1e"  # marks a topic in `Wait.events`; never part of an event name
 WATCHER = "mailboxes"
@@ -241,3 +251,46 @@ def _set_back(message: Message, shift: Shift) -> Message:
         received_ms=message.received_ms and shift.past(message.received_ms),
         replied_ms=message.replied_ms and shift.past(message.replied_ms),
     )
+
+
+# -- mailbox retention -----------------------------------------------------------------------------
+# Keeps the mailbox of a job that has ended for some days, within a limit.
+
+IMMEDIATE_WATCHER_KINDS.add(WATCHER)
+
+
+@on_end(WATCHER)
+def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+    """Retire the mailbox of a job that has ended. A dead letter keeps its mailbox for a retry."""
+    if finished.job.state != lifecycle.FAILED:
+        table = state.tables.mailboxes
+        table.release_unclaimed(table.by_job[watcher.id], finished.job.attempt)
+        retire(state, watcher.id)
+
+
+def retire(state: State, job_id: int) -> None:
+    """Start the retention period of a mailbox whose job has ended and is not a dead letter."""
+    table = state.tables.mailboxes
+    box = table.by_job.get(job_id)
+    if box is None:
+        return
+    table.set_expiry(box, state.now_ms + ENDED_KEPT_MS)
+    state.timers.expire_key(f"{PREFIX}{job_id}", box.expires_ms)
+    while table.ended_bytes.total > ENDED_BYTES_MAX:
+        _forget(state, table.first_to_forget())
+
+
+def expire(state: State, job_id: str, due_ms: int, effects: Effects) -> None:
+    """Delete the mailbox if its retention period has passed. This is a timer handler."""
+    box = state.tables.mailboxes.by_job.get(int(job_id))
+    if box is not None and 0 < box.expires_ms <= due_ms:
+        _forget(state, box)
+
+
+def _forget(state: State, box: Mailbox) -> None:
+    """Delete a retired mailbox, unless an undo has restored its job."""
+    tables = state.tables
+    if box.job_id in tables.jobs or box.job_id in tables.dead:
+        tables.mailboxes.set_expiry(box, 0)
+    else:
+        tables.mailboxes.drop(box)

@@ -36,9 +36,9 @@ from cluster.machine.schedules.launching import (
     plan_of,
     unplan,
 )
-from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
 from cluster.machine.schedules.overlap import offer_manual
 from cluster.machine.schedules.recent_history import record, record_missed
+from cluster.machine.schedules.run_option_and_workflow_tables import ScheduleOmissionTable
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.undo.deleted_schedules import keep_schedule

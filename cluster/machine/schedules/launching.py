@@ -16,7 +16,7 @@ from cluster.machine.tables import Backfill, ScheduleRow
 from cluster.machine.time.replicated_timers import SCHEDULE
 from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.commands import SubmitWorkflow
-from cluster.machine.workflows.submit_cancel_retry import add_workflow
+from cluster.machine.workflows.submit_pause_cancel_retry import add_workflow
 from cluster.machine.workflows.table import Workflow
 from cluster.schedule_timing_types import Plan, Trigger
 from quorate.wire.schedule_logical_time import LogicalTime

@@ -38,7 +38,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ManualRun, ScheduleRow, Waiting, new_waiting
 from cluster.machine.time.replicated_timers import BACKFILL, STOP
 from cluster.machine.workflows.commands import CancelWorkflow
-from cluster.machine.workflows.submit_cancel_retry import cancel_workflow
+from cluster.machine.workflows.submit_pause_cancel_retry import cancel_workflow
 
 CATCHUP_RUNS_MAX = 10
 LATE_MAX = 1_000

@@ -30,9 +30,9 @@ from cluster.machine.schedules.commands import (
     TriggerDatedSchedule,
     TriggerSchedule,
 )
-from cluster.machine.schedules.omitted_options import ScheduleOmissionTable
 from cluster.machine.schedules.run_option_and_workflow_tables import (
     ScheduleLinkTable,
+    ScheduleOmissionTable,
     ScheduleWorkflowTable,
 )
 from cluster.machine.schedules.runs_by_occurrence import RunIndex

@@ -24,7 +24,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forget_keys
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.locks import PREFIX as LOCK
-from cluster.machine.mailboxes import mailbox_retention as mailboxes
+from cluster.machine.mailboxes import table as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.published_events import PREFIX as EVENT
 from cluster.machine.schedules.overlap import stop_overdue, ticks_due

@@ -17,12 +17,7 @@ from cluster.machine.base.feature_levels import BILLS
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.step_journal import Function, encode_with_values
 from cluster.machine.jobs.checkpoints import Checkpoint
-from cluster.machine.jobs.dead_letters.table import (
-    DeadColumns,
-    DeadJob,
-    columns_of,
-    letters_in,
-)
+from cluster.machine.jobs.dead_letters import DeadColumns, DeadJob, columns_of, letters_in
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS, Callbacks, Dependents

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps
     from cluster.machine.durable.step_journal import Function
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.dead_letters.table import DeadJob
+    from cluster.machine.jobs.dead_letters import DeadJob
     from cluster.machine.jobs.links.tables import Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job, JobExtra

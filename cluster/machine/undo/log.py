@@ -19,7 +19,7 @@ from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters.table import letter_weight
+from cluster.machine.jobs.dead_letters import letter_weight
 from cluster.machine.undo.before_image import (
     SKIPPED,
     BeforeImage,
@@ -33,7 +33,7 @@ from cluster.schedule_timing_types import Count, Id
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps
-    from cluster.machine.jobs.dead_letters.table import DeadJob
+    from cluster.machine.jobs.dead_letters import DeadJob
     from cluster.machine.jobs.links.tables import Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job

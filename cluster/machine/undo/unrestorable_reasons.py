@@ -8,8 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from cluster.machine.base.feature_levels import BILLS
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.previous_job_with_same_key import live_before
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import can_hold_again
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import can_hold_again, live_before
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
     from cluster.machine.durable.child_call_table import Caller
     from cluster.machine.durable.step_journal import Function
     from cluster.machine.jobs.checkpoints import Checkpoint
-    from cluster.machine.jobs.dead_letters.table import DeadJob
+    from cluster.machine.jobs.dead_letters import DeadJob
     from cluster.machine.jobs.links.tables import Callbacks, Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job, JobExtra

@@ -16,8 +16,8 @@ from cluster.machine.published_events import PREFIX as EVENT
 from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance
-from cluster.machine.workflows.pausing import end_pause
 from cluster.machine.workflows.step_ending import complete
+from cluster.machine.workflows.submit_pause_cancel_retry import end_pause
 from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
 from cluster.machine.workflows.wait_steps import end_timed_out_wait
 from cluster.schedule_timing_types import key_bucket

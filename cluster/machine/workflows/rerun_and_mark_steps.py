@@ -22,15 +22,20 @@ from cluster.machine.durable.cleanup_on_cancel import has_clean_up
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
-from cluster.machine.jobs.dead_letters.table import forget_dead
+from cluster.machine.jobs.dead_letters import forget_dead
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_json, encode_outcome
 from cluster.machine.state import State
-from cluster.machine.workflows.advancing import advance, reopen, reset_step, start_queued_reruns
+from cluster.machine.workflows.advancing import (
+    advance,
+    copy_unread_items,
+    reopen,
+    reset_step,
+    start_queued_reruns,
+)
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
 from cluster.machine.workflows.dag_index import Graph
-from cluster.machine.workflows.map_item_payloads import copy_unread_items
-from cluster.machine.workflows.map_output_and_interim_outcome import items_output
 from cluster.machine.workflows.step_ending import end_step, is_outcome_read
+from cluster.machine.workflows.step_readiness import items_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.unique_keys import holder
 from cluster.machine.workflows.which_failures_are_handled import BAD, NOT_NEEDED

@@ -77,8 +77,7 @@ RESOURCE_TYPE = ResourceType(
         MarkStep: "mark step",
     },
     reducers=(
-        "workflows.submit_cancel_retry",
-        "workflows.pausing",
+        "workflows.submit_pause_cancel_retry",
         "workflows.rerun_and_mark_steps",
     ),
     look=_audit_view,

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 
 from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.outcome_json_for_dependents import as_data
+from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_data, encode_outcome
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
+from cluster.machine.workflows.compensation import results_tag
 from cluster.machine.workflows.dag_index import Graph
-from cluster.machine.workflows.map_output_and_interim_outcome import outcome_so_far
 from cluster.machine.workflows.output_conditions import STORED, UNSEEN
-from cluster.machine.workflows.table import Step, Workflow
+from cluster.machine.workflows.table import WAITING, Step, Workflow
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 
 PAYLOAD_BYTES_MAX = 4 << 20  # limit of a payload that contains outputs
@@ -205,3 +205,31 @@ def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
     if len(items) > ITEMS_MAX:
         raise StepError(f"{len(items)} items are too many: {ITEMS_MAX} are allowed")
     return items
+
+
+# -- map output and interim outcome ----------------------------------------------------------------
+# Builds the output of a map step, and the interim outcome of a step that has not ended.
+
+NULL = msgspec.Raw(b"null")
+
+
+def items_output(level: int, flow: Workflow, place: int, failed: int) -> msgspec.Raw:
+    """Return a map step's output: item counts, the first errors, and the tag of its jobs."""
+    plan, step = flow.plans[place], flow.steps[place]
+    counts = {"total": step.total, "completed": step.completed, "failed": failed}
+    errors = [{"job_id": str(job_id), "error": text} for job_id, text in step.errors]
+    results = {"tag": results_tag(flow, plan)} if level >= CORRECTIONS else {}
+    return msgspec.Raw(msgspec.json.encode({**counts, "errors": errors, **results}))
+
+
+def outcome_so_far(level: int, flow: Workflow, place: int) -> bytes:
+    """Return a step's interim outcome, for a later step that starts before this one ends."""
+    plan, step = flow.plans[place], flow.steps[place]
+    output = NULL
+    if plan.is_group and step.state != WAITING:
+        failed = step.total - step.completed - step.open - step.unstarted_items
+        output = items_output(level, flow, place, failed)
+    status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
+    job_id = str(step.job_id) if step.job_id else ""
+    name = plan.spec.name if job_id else plan.id
+    return encode_outcome(JobEnd(job_id, name, status, 0, None, None, output))

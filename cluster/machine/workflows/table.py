@@ -67,7 +67,7 @@ class Step(Struct, array_like=True, gc=False):
     undo_runs: dict[int, tuple[int, int]] = {}
     undo_bad: dict[int, bytes] = {}
     unmet: list[str] = []  # the conditions of later steps that the output does not meet
-    # For a map step (see `map_item_payloads.py`): the number of items not yet decoded, the chunk
+    # For a map step (see `advancing.py`): the number of items not yet decoded, the chunk
     # offsets in reverse order, and the constant parts of the payload.
     unread: int = 0
     cuts: list[int] = []

@@ -10,9 +10,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
-from cluster.machine.workflows.map_output_and_interim_outcome import items_output
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.machine.workflows.step_readiness import output_of
+from cluster.machine.workflows.step_readiness import items_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import stored_key
 from cluster.machine.workflows.which_failures_are_handled import BAD, unhandled

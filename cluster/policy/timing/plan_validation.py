@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import structs
 
-from cluster.policy.timing.dst import GAPS, REPEATS
 from cluster.policy.timing.occurrence_iterator import next_occurrence
 from cluster.policy.timing.schedule_time_windows import OUTSIDE
 from cluster.policy.timing.skip_or_move_on_holidays import ON_HOLIDAY, Calendars
+from cluster.policy.timing.trigger_times import GAPS, REPEATS
 from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.days import DAY_S
 from quorate.wire.parsing.cron.errors import GaveUp, TimingError

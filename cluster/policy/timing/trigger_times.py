@@ -5,11 +5,12 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterator
 
-from cluster.policy.timing.candidate_fire_time_type import Hit, merged
-from cluster.policy.timing.dst import Rule, cron_hits
+from msgspec import Struct
+
+from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text, merged
 from cluster.schedule_timing_types import Plan, Trigger
-from quorate.wire.parsing.cron.parse import parse
-from quorate.wire.parsing.cron.zones import Zone, zone
+from quorate.wire.parsing.cron.parse import Expression, parse
+from quorate.wire.parsing.cron.zones import Stretch, Zone, zone
 
 Hits = Callable[[int], Iterator[Hit]]  # from an instant (exclusive) to the hits after it
 
@@ -87,3 +88,108 @@ def _every(anchor_ms: int, every_ms: int, after_ms: int) -> Iterator[Hit]:
 def _at(times_ms: tuple[int, ...], after_ms: int) -> Iterator[Hit]:
     for at_ms in times_ms[bisect_right(times_ms, after_ms) :]:
         yield Hit(at_ms)
+
+
+# -- daylight saving time --------------------------------------------------------------------------
+# Converts cron's local times to instants across daylight saving changes: gaps and repeated hours.
+#
+# Cron libraries disagree here, so croniter only expands fields and steps through plain local days.
+# The default follows Debian's cron. A job at fixed times runs once at the end of a gap, and once in
+# a repeated hour. A job with a wildcard follows real time. An explicit rule applies to both kinds.
+#
+# The code works to the second through stretches of constant UTC offset, so two clock changes in one
+# step are no special case.
+
+GAPS = ("run", "skip", "shift")
+REPEATS = ("first", "second", "both")
+
+
+class Rule(Struct, frozen=True, gc=False):
+    """How to treat gaps and repeated hours. With `real_time`, times in a gap are not made up, and
+    times in a repeated hour run twice."""
+
+    gap: str = "run"
+    repeat: str = "first"
+    real_time: bool = False
+
+
+class _Steps:
+    """Finds a cron expression's next local time, and caches it for the following stretches."""
+
+    def __init__(self, expression: Expression) -> None:
+        self._expression = expression
+        self._from_s, self._found_s = 0, 0
+
+    def next_s(self, after_s: int) -> int | None:
+        if self._from_s <= after_s < self._found_s:
+            return self._found_s
+        found_s = self._expression.next_local(after_s)
+        if found_s is not None:
+            self._from_s, self._found_s = after_s, found_s
+        return found_s
+
+
+def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> Iterator[Hit]:
+    """Yield the hits strictly after `after_ms`. Stop only if none comes within fifty years."""
+    steps = _Steps(expression)
+    after_s = after_ms // 1000
+    for stretch in zone.stretches(after_s + 1):
+        first_s = max(after_s, stretch.start_s - 1)
+        if steps.next_s(first_s + min(stretch.before_s, stretch.offset_s)) is None:
+            return
+        regular = _regular(steps, stretch, rule, first_s)
+        if stretch.offset_s > stretch.before_s and not rule.real_time:
+            yield from merged([_gap(steps, stretch, rule, first_s), regular])
+        else:
+            yield from regular
+
+
+def _regular(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
+    """Yield the hits in this stretch, except passes of a repeated hour that the rule excludes."""
+    offset_s = stretch.offset_s
+    again_until_s = stretch.start_s + stretch.before_s  # earlier local times are a second pass
+    again_from_s = stretch.end_s + stretch.following_s  # later local times will repeat
+    end_s = stretch.end_s + offset_s
+    local_s = steps.next_s(first_s + offset_s)
+    while local_s is not None and local_s < end_s:
+        second, first = local_s < again_until_s, local_s >= again_from_s
+        if not (second or first):
+            yield Hit((local_s - offset_s) * 1000)
+        elif rule.real_time or not (rule.repeat == "first" if second else rule.repeat == "second"):
+            yield Hit((local_s - offset_s) * 1000, (_repeated(local_s, second),))
+        local_s = steps.next_s(local_s)
+
+
+def _gap(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
+    """Yield the hits for the local times that the clock skipped at the start of this stretch."""
+    end_s = stretch.start_s + stretch.offset_s
+    if rule.gap == "run":
+        local_s = steps.next_s(stretch.start_s - 1 + stretch.before_s)
+        if first_s < stretch.start_s and local_s is not None and local_s < end_s:
+            yield Hit(stretch.start_s * 1000, (_missing(local_s, end_s),))
+        return
+    local_s = steps.next_s(first_s + stretch.before_s)
+    while local_s is not None and local_s < end_s:
+        at_s = local_s - stretch.before_s
+        if rule.gap == "shift":
+            yield Hit(at_s * 1000, (_missing(local_s, at_s + stretch.offset_s),))
+        else:
+            yield Hit(at_s * 1000, (), "gap", f"{_nowhere(local_s)}: skipped")
+        local_s = steps.next_s(local_s)
+
+
+def _repeated(local_s: int, second: bool) -> Note:
+    which = "second" if second else "first"
+    return Note(
+        "repeated",
+        f"{clock_text(local_s)} comes twice on {day_text(local_s)}, this is the {which} time",
+    )
+
+
+def _missing(local_s: int, runs_s: int) -> Note:
+    day = "" if day_text(local_s) == day_text(runs_s) else f" on {day_text(runs_s)}"
+    return Note("gap", f"{_nowhere(local_s)}, runs at {clock_text(runs_s)}{day}")
+
+
+def _nowhere(local_s: int) -> str:
+    return f"{clock_text(local_s)} does not exist on {day_text(local_s)}"

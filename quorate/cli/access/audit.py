@@ -7,10 +7,9 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..command_helpers import Shown, ask, rows
+from ..command_helpers import Shown, ask, first_of, rows
 from ..options import Commands, UsageError, leaf, with_client
 from ..output import print_done
-from ..pagination import first_of
 
 if TYPE_CHECKING:
     from ...clients.client import Client

@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
 from ...wire.parsing.app_release_label import RELEASE
-from ..command_helpers import Shown, ask, done, rows
+from ..command_helpers import Shown, all_of, ask, done, rows
 from ..options import Commands, UsageError
 from ..output import complain, counted, print_rows, wants_json
-from ..pagination import all_of
 
 if TYPE_CHECKING:
     from ...clients.client import Client

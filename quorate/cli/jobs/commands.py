@@ -11,9 +11,18 @@ from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.own_retry_conflicts import ignore_own_conflict
 from ...clients.connection.url_paths import path_of
-from ..abort_countdown import is_watched, wait_for_abort, yes_option
-from ..command_helpers import Shown, ask, done, item, rows
-from ..continue_on_item_error import do_each
+from ..command_helpers import (
+    Shown,
+    ask,
+    do_each,
+    done,
+    first_of,
+    is_watched,
+    item,
+    rows,
+    wait_for_abort,
+    yes_option,
+)
 from ..options import Commands, UsageError, command, json_value, leaf, option, seconds, with_client
 from ..output import (
     complain,
@@ -26,7 +35,6 @@ from ..output import (
     wants_json,
     whole_output,
 )
-from ..pagination import first_of
 from ..progress import progress
 from ..undo import bulk_undo_hint, undo_hint, undo_hint_after_interrupt
 from . import steps

@@ -8,10 +8,9 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
-from ..command_helpers import Shown, ask, item, rows
+from ..command_helpers import Shown, ask, first_of, item, rows
 from ..options import Commands, UsageError, json_value, leaf, option, with_client
 from ..output import complain, counted, print_done
-from ..pagination import first_of
 from ..progress import progress
 from ..undo import bulk_undo_hint, undo_hint_after_interrupt
 from .job_options import metadata_option

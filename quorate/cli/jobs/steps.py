@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
-from ..command_helpers import Shown, ask, plain
-from ..continue_on_item_error import do_each
+from ..command_helpers import Shown, ask, do_each, plain
 from ..options import Commands, UsageError, with_client
 from ..output import complain, print_done, print_rows, wants_json
 from .job_options import release_of

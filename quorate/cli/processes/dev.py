@@ -75,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
     if args.first_job:
         json_value(args.first_job.partition("=")[2] or "null")
     queue_names(args.queues or None)  # Validate here, or each worker would fail.
-    from .dev_ports import http_ports, raft_ports
+    from .dev_cluster import http_ports, raft_ports
 
     count = args.node_count * args.cells
     http = http_ports(args.http_base, count)

@@ -1,23 +1,25 @@
-"""`quorate schedules`: inspect and operate existing schedules. The other modules of this package
-have the subcommands that create, change, preview and backfill schedules."""
+"""`quorate schedules`: inspect, preview and operate schedules. The other modules of this package
+have the subcommands that create, change and backfill schedules."""
 
 from __future__ import annotations
 
 from argparse import Namespace
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ... import extend
 from ...clients.connection.url_paths import path_of
-from ..command_helpers import Shown, ask, done, item, rows
+from ..command_helpers import Shown, all_of, ask, done, item, rows
 from ..options import Commands, leaf, moment, option, with_client
-from ..output import print_done, print_item, wants_json
-from ..pagination import all_of
+from ..output import print_done, print_item, print_json, print_table, wants_json
 from ..undo import undo_hint
-from . import backfill_and_rerun, create_apply_change, flags, next_runs_and_diff
+from . import backfill_and_rerun, create_apply_change, flags
+from .create_apply_change import changes_of, require_one_trigger
 
 if TYPE_CHECKING:
     from ...clients.client import Client
+
 
 COLUMNS = ("schedule_id", "name", "when", "status", "next_run", "running", "recent")
 SHOWN_FIRST = (
@@ -77,7 +79,7 @@ def add(verbs: Commands) -> None:
     )
     pruning.add_argument("app", help="module:name of the Scheduler that declared the schedules")
     create_apply_change.add(verbs)
-    next_runs_and_diff.add(verbs)
+    _add_previews(verbs)
     backfill_and_rerun.add(verbs)
     all_but_payload = flags.OVERRIDES[1:]
     text = "import schedules from cron or another scheduler"
@@ -213,3 +215,121 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
     undo = response.headers.get("X-Quorate-Undo")
     result = {"schedule_id": args.id, "deleted": True, "undo": undo}
     return done(f"deleted schedule {args.id}{undo_hint(undo)}", result)
+
+
+# -- next runs and diff ----------------------------------------------------------------------------
+# `quorate schedules next | preview | diff`: preview future runs.
+
+
+def _add_previews(verbs: Commands) -> None:
+    """Adds the subcommands to the parser."""
+    following = ask(
+        verbs, "next", run_next, "list the next runs, with the reason for any irregular one"
+    )
+    following.add_argument("id")
+    preview = ask(
+        verbs,
+        "preview",
+        run_preview,
+        "list the runs of a definition, without creating the schedule",
+    )
+    option(
+        preview,
+        "--id",
+        scope="schedule",
+        help="the id that the schedule would have; its random offsets (--jitter, and H in cron) "
+        "depend on the id",
+    )
+    flags.add_timing(preview)
+    for parser in (following, preview):
+        option(
+            parser,
+            "--omitted",
+            scope="preview",
+            action="store_true",
+            help="also list the runs that are skipped",
+        )
+    diff = ask(verbs, "diff", run_diff, "show how `change` would affect the next runs")
+    diff.add_argument("id")
+    flags.add_timing(diff)
+    option(
+        diff, "--unset", scope="schedule", action="append", help="a field to reset to its default"
+    )
+    for parser in (following, preview, diff):
+        option(
+            parser,
+            "--count",
+            scope="preview",
+            type=int,
+            default=10,
+            help="the number of runs to show (default: 10)",
+        )
+        option(
+            parser,
+            "--after",
+            scope="preview",
+            type=moment,
+            help="list the runs after this RFC 3339 time (default: now)",
+        )
+
+
+async def run_next(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules next`."""
+    omitted = "true" if args.omitted else None
+    params = {"count": args.count, "after": args.after, "omitted": omitted}
+    answer = await client.transport.json("GET", _path(args, "next"), params=params)
+    return partial(_print_forecast, answer)
+
+
+async def run_preview(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules preview`."""
+    body = flags.fields(args)
+    require_one_trigger(body)
+    more = {"id": args.id, "count": args.count, "after": args.after, "omitted": args.omitted}
+    body |= {name: value for name, value in more.items() if value}
+    answer = await client.transport.json("POST", "/v1/schedules/preview", body)
+    return partial(_print_forecast, answer)
+
+
+def _print_forecast(answer: dict[str, Any], args: Namespace) -> None:
+    if wants_json(args):
+        print_json(answer)
+        return
+    print(answer["explanation"])
+    _print_occurrences(answer["next"])
+    if not answer["next"]:
+        print("there are no further runs")
+    if not answer.get("complete", True) and len(answer["next"]) < args.count:
+        print(
+            "the search stopped at its limit before it found enough runs: continue it with --after"
+        )
+
+
+def _print_occurrences(found: Sequence[Mapping[str, Any]]) -> None:
+    rows = [
+        [each["utc"], each["local"], "" if each["runs"] else "no", each.get("note") or ""]
+        for each in found
+    ]
+    if rows:
+        print_table(("utc", "local", "runs", "note"), rows)
+
+
+async def run_diff(client: Client, args: Namespace) -> Shown:
+    """Runs `quorate schedules diff`."""
+    body, params = changes_of(args), {"count": args.count, "after": args.after}
+    answer = await client.transport.json("POST", _path(args, "diff"), body, params=params)
+    return partial(_print_diff, answer)
+
+
+def _print_diff(answer: dict[str, Any], args: Namespace) -> None:
+    if wants_json(args):
+        print_json(answer)
+        return
+    print(f"now:   {answer['explanation_before']}")
+    print(f"then:  {answer['explanation_after']}")
+    marked = [("+", each) for each in answer["added"]] + [("-", each) for each in answer["removed"]]
+    for mark, each in sorted(marked, key=lambda pair: pair[1]["nominal_at"]):
+        note = f"  {each['note']}" if each.get("note") else ""
+        print(f"{mark} {each['utc']}  {each['local']}{note}")
+    if not marked:
+        print("the next runs stay the same")

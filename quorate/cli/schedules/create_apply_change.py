@@ -6,7 +6,7 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
-from ..continue_on_item_error import do_each
+from ..command_helpers import do_each
 from ..options import Commands, UsageError, leaf, option, with_client
 from ..output import complain, print_done
 from . import flags as schedule_flags

@@ -2,6 +2,5 @@
 definition of a job, a schedule or a workflow that has parameters.
 
 `commands.py` is the entry point, and has the subcommands for stored templates. `file_sync.py`
-synchronizes templates with files, `apply_plan.py` computes the changes that this would make, and
-`file_format.py` reads and writes the files. `instantiate.py` runs a template with given parameters.
+synchronizes templates with files.
 """

@@ -18,7 +18,7 @@ import msgspec
 from ...clients.response_types import JobView
 from ...clients.sync import LoopThread
 from ...errors import AccessDenied, Conflict, NotFound, ResultTimeout
-from . import states, update_state
+from . import states, states_beyond_job_status
 from . import states_beyond_job_status as records
 from . import task_ids as ids
 from .exceptions import TaskRevokedError
@@ -216,7 +216,11 @@ class Lookup:
 
     async def _live_state(self, job: JobView) -> State | None:
         store, is_running = self._store, job.status == "running"
-        if is_running and job.progress and (state := update_state.read(job.progress.message)):
+        if (
+            is_running
+            and job.progress
+            and (state := states_beyond_job_status.state_from_progress(job.progress.message))
+        ):
             if "record" in state:
                 return await store.record_in(await store.client.jobs.get(state["record"]))
             return state

@@ -20,6 +20,7 @@ record that matters to a task which is found without a search has the task id as
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 import sys
 from collections.abc import Coroutine, Sequence
@@ -33,9 +34,17 @@ from ...clients.job_request_builder import JobRequest, job_request
 from ...clients.response_types import JobView
 from ...errors import AccessDenied, Conflict, QuorateError, Unavailable
 from ...wire.parsing.job_fields import TAGS_MAX
+from ...wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from . import states
 from . import task_ids as ids
-from .exceptions import ChordError, EncodeError, TaskRevokedError, exception_of, unreachable
+from .exceptions import (
+    ChordError,
+    EncodeError,
+    OperationalError,
+    TaskRevokedError,
+    exception_of,
+    unreachable,
+)
 from .request import STATE, Message
 from .routes import queue_name, route_of
 from .serialization import TYPE, VALUE, decode, encode
@@ -43,6 +52,8 @@ from .serialization import TYPE, VALUE, decode, encode
 if TYPE_CHECKING:
     from ...application.context import Context
     from .app import Celery
+    from .canvas_submission import WorkerSender
+
 
 T = TypeVar("T")
 State = dict[str, Any]
@@ -294,3 +305,44 @@ class Store:
             state = state_of(states.FAILURE, exception_of(name, job.error_message or "", modules))
         _, begin, rest = log.rpartition("Traceback (most recent call last)")
         return {**state, "traceback": begin + rest if begin else None}
+
+
+# -- update state ----------------------------------------------------------------------------------
+# Implements `update_state` by storing the state and its `meta` in the job's progress.
+
+logger = logging.getLogger("quorate.celery")
+
+
+def report_state(sender: WorkerSender, state: str, meta: Any) -> None:
+    """Reports a state. A state that is too large for the progress is stored in a record."""
+    fields = state_of(state, meta)
+    text = msgspec.json.encode(fields).decode()
+    if len(text) > PROGRESS_CHARS_MAX:
+        try:
+            fields = {"state": state, "record": sender.store.run(sender.store.write([], fields))}
+        except (QuorateError, OperationalError) as error:  # A report must not fail the task.
+            logger.warning(
+                "The meta data of update_state(state=%s) could not be stored: %s", state, error
+            )
+            fields = state_of(state, None)
+        text = msgspec.json.encode(fields).decode()
+    sender.context.progress(_fraction(meta), text)
+
+
+def _fraction(meta: Any) -> float | None:
+    """Returns the progress for the dashboard, if `meta` has `total` and `current` or `done`."""
+    if isinstance(meta, dict):
+        current, total = meta.get("current", meta.get("done")), meta.get("total")
+        if isinstance(current, (int, float)) and isinstance(total, (int, float)) and total > 0:
+            return current / total
+    return None
+
+
+def state_from_progress(message: str | None) -> dict[str, Any] | None:
+    """Returns the state that `tell` has stored, or None for any other progress message."""
+    try:
+        fields = msgspec.json.decode(message or "")
+    except msgspec.DecodeError:
+        return None
+    is_state = isinstance(fields, dict) and len(fields) == 2 and "state" in fields
+    return fields if is_state else None

@@ -1,7 +1,7 @@
 """`quorate drill`: rehearses a failure on a running cluster and reports a pass or fail verdict.
 
-A drill is a `Drill`, a list of `Step`s (`failover.py`, `worker_loss.py`, `backup.py`,
-`disaster_recovery.py`). `runner.py` runs the steps and always cleans up. `job_comparison.py` and
-`criteria.py` evaluate the results without side effects, and `report.py` formats them. A drill
-submits jobs only to its own queue, and only one drill runs at a time.
+A drill is a `Drill`, a list of `Step`s (`failover.py`, `worker_loss.py`,
+`backup_and_disaster_recovery.py`). `runner.py` runs the steps and always cleans up.
+`job_comparison.py` and `criteria.py` evaluate the results without side effects, and `report.py`
+formats them. A drill submits jobs only to its own queue, and only one drill runs at a time.
 """

@@ -250,8 +250,7 @@ async def _run(client: Client, name: str, options: Options) -> Report:
     import asyncio
 
     from .drill_context import DrillContext
-    from .drill_registry import SCRIPTS
-    from .runner import run
+    from .runner import SCRIPTS, run
 
     loop = asyncio.get_running_loop()
 

@@ -18,14 +18,18 @@ from pathlib import Path
 
 from ...clients.client import Client
 from ...errors import QuorateError
+from .backup_and_disaster_recovery import BackupDrill, DisasterRecovery
 from .base import Drill
 from .cleanup import clean
 from .criteria import holds
 from .drill_context import DrillContext, Options
+from .failover import Failover
+from .region_failover import RegionFailover, Switchover
 from .report import Report, StepRecord, verdict
 from .running_drill_marker import announce, until_withdrawn
 from .step import Step
 from .submit_and_sample_jobs import stay_in_cell
+from .worker_loss import WorkerLoss
 
 ProgressPrinter = Callable[[str], None]
 PROBLEMS = (QuorateError, OSError, TimeoutError)
@@ -133,3 +137,12 @@ async def _clean(context: DrillContext) -> None:
     except PROBLEMS as error:
         left = [f"queue {context.queue} could not be cleaned ({error}): run quorate drill abort"]
     context.judge(holds("nothing of the drill is left", "nothing", "; ".join(left) or "nothing"))
+
+
+# -- drill registry --------------------------------------------------------------------------------
+# Maps the name of each drill command to its script.
+
+SCRIPTS: dict[str, type[Drill]] = {
+    script.name: script
+    for script in (Failover, Switchover, RegionFailover, WorkerLoss, BackupDrill, DisasterRecovery)
+}

@@ -32,8 +32,7 @@ from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
 from ...extend import StepRecords
 from .external_run_tracking import Incarnation, Outcome, StartRecord
-from .program_output_parser import Transcript, place_of
-from .stdout_protocol import INPUT_BYTES_MAX, variables_of
+from .program_output_parser import INPUT_BYTES_MAX, Transcript, place_of, variables_of
 
 logger = logging.getLogger("quorate.worker")
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable
+from datetime import datetime
 from itertools import groupby
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ...wire.parsing.cron.errors import TimingError
-from ...wire.parsing.cron.fields import DAY, FIELDS, LIMITS, MONTH, WEEKDAY, values
-from .import_plan import UnsupportedEntry
+from ...wire.parsing.cron.fields import DAY, FIELDS, LIMITS, MONTH, NAMES, WEEKDAY, values
+from ...wire.parsing.durations import parse_duration
+from .import_plan import UnsupportedEntry, in_zone, interval
 
 _NAMES = {
     MONTH: (
@@ -120,3 +122,50 @@ def listed(place: int, selected: Collection[int]) -> str:
         for _, run in groupby(enumerate(ordered), lambda pair: pair[1] - pair[0])
     )
     return ",".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs)
+
+
+# -- robfig/cron -----------------------------------------------------------------------------------
+# Schedules as robfig/cron reads them. Kubernetes and Dkron both use that Go library.
+
+_ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+")
+_HAS_STAR = re.compile(r"(?:^|,)\*(?:/0*1)?(?:,|$)")
+GO_BOUNDS = LIMITS  # of each field, starting with the second
+
+
+def go_timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dict[str, Any]:
+    """Reads five fields, six with the second first, a descriptor, or `@every 1h30m`. `fired_at` is
+    any past or future fire time, from which an interval counts. Raises UnsupportedEntry."""
+    text = text.strip()
+    if zone := _ZONE.match(text):
+        text, timezone = text[zone.end() :], zone[1]
+    word, _, rest = text.partition(" ")
+    if word == "@every":
+        try:
+            seconds = max(1.0, parse_duration(rest.strip()) // 1)  # The library drops fractions.
+        except ValueError as error:
+            raise UnsupportedEntry(f"the interval after @every is invalid: {error}") from None
+        return {**interval(seconds, fired_at), "timezone": timezone}
+    line = "* * * * *" if text == "@minutely" else text if text in NAMES else _line(text)
+    # The library skips a local time that does not exist, and fires twice for one that repeats.
+    return in_zone(line, timezone, gap="skip", overlap="both")
+
+
+def field_count(text: str) -> int:
+    """Returns the number of cron fields, without a time zone prefix. A descriptor has none."""
+    fields = _ZONE.sub("", text).split()
+    return 0 if fields and fields[0].startswith("@") else len(fields)
+
+
+def _line(text: str) -> str:
+    """Returns the cron expression. Day of month and day of week must both match only if one of them
+    has a bare star, in any position. A star with a step above 1 does not count, unlike in
+    Quorate."""
+    texts = [",".join(filter(None, each.split(","))) for each in text.replace("?", "*").split()]
+    if len(texts) not in (5, 6):
+        raise UnsupportedEntry(
+            f"{text!r} is neither a cron expression nor a descriptor such as @daily"
+        )
+    by_place = dict(enumerate(texts, 6 - len(texts)))
+    both_days = any(_HAS_STAR.search(by_place[place]) for place in (DAY, WEEKDAY))
+    fields = (Field(each, expand(place, each)) for place, each in by_place.items())
+    return cron_line(fields, both_days=both_days)

@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Any
 
 from ...clients.durations import to_rfc3339, to_seconds
-from .go_cron import field_count, timing
+from .cron_dialect_translation import field_count, go_timing
 from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
@@ -240,7 +240,7 @@ def _timing(job: Mapping[str, Any], timezone: str, assumptions: list[str]) -> di
         )
     upcoming = str(job.get("next") or NEVER)
     fired_at = None if upcoming.startswith(NEVER) else datetime.fromisoformat(upcoming)
-    found = timing(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
+    found = go_timing(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
     if "every_seconds" in found and fired_at is None:
         assumptions.append(UNANCHORED)
     return found

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import deepcopy
 from datetime import datetime
 from typing import Any
 
-from .container_env_variables import Values, expanded, text_of
-from .go_cron import field_count, timing
+from ..engines.base import GRACE_SECONDS_MAX
+from ..engines.kubernetes.task_payload import MAIN
+from .cron_dialect_translation import field_count, go_timing
 from .import_plan import (
     SWITCHED_OFF,
     UNANCHORED,
@@ -22,7 +24,6 @@ from .import_plan import (
     Refused,
     UnsupportedEntry,
 )
-from .kubernetes_job_payload import payload_of
 from .yaml_documents import Document, line_of
 
 OVERLAPS = {"Allow": "allow_all", "Forbid": "skip", "Replace": "terminate_other"}
@@ -193,7 +194,7 @@ def _timing(value: Mapping[str, Any], timezone: str, assumptions: list[str]) -> 
     last = (value.get("status") or {}).get("lastScheduleTime")
     since = last or _metadata(value, "creationTimestamp")
     fired_at = datetime.fromisoformat(since) if since else None
-    found = timing(text, spec.get("timeZone") or timezone, fired_at=fired_at)
+    found = go_timing(text, spec.get("timeZone") or timezone, fired_at=fired_at)
     if "every_seconds" in found and fired_at is None:
         assumptions.append(UNANCHORED)
     return found
@@ -303,3 +304,226 @@ def _amount(text: str) -> float:
             "or 256Mi"
         )
     return float(found[1]) * (_UNITS | _BINARY)[found[2] or ""]
+
+
+# -- container env variables -----------------------------------------------------------------------
+# The environment of a container whose command runs directly on a worker.
+#
+# Values come from the container and from ConfigMaps in the same file. Secrets become references to
+# Quorate's secrets; the values of a Kubernetes Secret are never read.
+
+_VARIABLE = re.compile(r"\$(\$|\(([^)]*)\))")
+_SECRET = "secret://"
+Object = tuple[str, str, str]  # kind, namespace, name
+
+
+class Values:
+    """The ConfigMaps and Secrets of one file."""
+
+    def __init__(self, values: Iterable[Mapping[str, Any]]) -> None:
+        self._by_object: dict[Object, dict[str, str]] = {}
+        for value in values:
+            kind, about = value.get("kind"), value.get("metadata") or {}
+            if kind == "ConfigMap":
+                found = {str(name): str(text) for name, text in (value.get("data") or {}).items()}
+            elif kind == "Secret":
+                names = [*(value.get("data") or ()), *(value.get("stringData") or ())]
+                found = {str(name): "" for name in names}
+            else:
+                continue
+            namespace = about.get("namespace") or "default"
+            self._by_object[kind, namespace, str(about.get("name"))] = found
+
+    def environment(
+        self, container: Mapping[str, Any], namespace: str, assumptions: list[str]
+    ) -> dict[str, str]:
+        """Appends a note to `assumptions` for each secret that must exist. Raises
+        UnsupportedEntry."""
+        env: dict[str, str] = {}
+        for each in container.get("envFrom") or ():
+            prefix = each.get("prefix") or ""
+            for kind, field in (("ConfigMap", "configMapRef"), ("Secret", "secretRef")):
+                if reference := each.get(field):
+                    found = self._object(kind, namespace, reference)
+                    env |= {
+                        f"{prefix}{key}": _value(kind, reference["name"], key, text, assumptions)
+                        for key, text in found.items()
+                    }
+        for each in container.get("env") or ():
+            source = each.get("valueFrom")
+            if not source:
+                value = each.get("value")
+                env[each["name"]] = expanded("" if value is None else text_of(value), env)
+            elif (
+                found_value := self._referred(each["name"], source, namespace, assumptions)
+            ) is not None:
+                env[each["name"]] = found_value
+        return env
+
+    def _referred(
+        self, name: str, source: Mapping[str, Any], namespace: str, assumptions: list[str]
+    ) -> str | None:
+        if reference := source.get("secretKeyRef"):
+            return _value("Secret", reference["name"], reference["key"], "", assumptions)
+        if reference := source.get("configMapKeyRef"):
+            found = self._object("ConfigMap", namespace, reference)
+            if reference["key"] in found or reference.get("optional"):
+                return found.get(reference["key"])
+            raise UnsupportedEntry(
+                f"the ConfigMap {reference['name']} has no key {reference['key']}"
+            )
+        kind = next(iter(source), "valueFrom")
+        raise UnsupportedEntry(
+            f"the CronJob's environment variable {name} comes from a {kind}, which works only in "
+            "a pod and not with --run-on worker: give it a `value`"
+        )
+
+    def _object(self, kind: str, namespace: str, reference: Mapping[str, Any]) -> Mapping[str, str]:
+        found = self._by_object.get((kind, namespace, reference["name"]))
+        if found is None and not reference.get("optional"):
+            raise UnsupportedEntry(
+                f"the CronJob uses the {kind} {reference['name']}, which is not in this file: "
+                f"export it too, with `kubectl get cronjobs,{kind.lower()}s -o yaml`"
+            )
+        return found or {}
+
+
+def _value(kind: str, name: str, key: str, text: str, assumptions: list[str]) -> str:
+    if kind != "Secret":
+        return text
+    secret = re.sub(r"[^\w-]", "-", f"{name}-{key}", flags=re.ASCII)[:100]
+    path = key.replace(".", r"\.")
+    assumptions.append(
+        f"needs the secret {secret}: `kubectl get secret {name} -o jsonpath='{{.data.{path}}}' | "
+        f"base64 -d | quorate secrets set {secret}`"
+    )
+    return _SECRET + secret
+
+
+def text_of(value: Any) -> str:
+    if not isinstance(value, str):
+        raise UnsupportedEntry(f"the CronJob's value {value!r} is not a string: put it in quotes")
+    return value
+
+
+def expanded(text: str, env: Mapping[str, str]) -> str:
+    """Expands `$(NAME)` as the kubelet does. An unknown name is kept, and `$$` becomes `$`."""
+
+    def put(found: re.Match[str]) -> str:
+        if found[1] == "$":
+            return "$"
+        value = env.get(found[2], found[0])
+        if _SECRET in value and re.match(r"[\w-]", text[found.end() :]):
+            raise UnsupportedEntry(
+                f"the CronJob's variable {found[0]} is a secret, and after the import the text "
+                "that follows it would become part of the secret's name: let a shell expand it, "
+                f"as ${{{found[2]}}}"
+            )
+        return value
+
+    return _VARIABLE.sub(put, text)
+
+
+# -- kubernetes job payload ------------------------------------------------------------------------
+# Turns the Job template of a CronJob into the payload of the built-in task `kubernetes`.
+#
+# The pod template goes into the payload's `manifest` as it was written. Kubernetes itself therefore
+# resolves ConfigMaps, Secrets, volumes and `$(NAME)` references each time the job runs.
+
+GRACE_SECONDS_DEFAULT = 30  # in Kubernetes
+APPARMOR = "container.apparmor.security.beta.kubernetes.io/"
+
+
+def payload_of(
+    job_template: Mapping[str, Any], namespace: str | None, seconds: float, assumptions: list[str]
+) -> dict[str, Any]:
+    """Converts a job template to a payload for the `kubernetes` task. `seconds` is how long a pod
+    may stay pending. Appends notes to `assumptions`. Raises UnsupportedEntry."""
+    template = job_template["spec"]["template"]
+    pod = deepcopy(dict(template["spec"]))
+    container, *others = pod["containers"]
+    if others:
+        names = ", ".join(str(each.get("name")) for each in pod["containers"])
+        raise UnsupportedEntry(
+            f"the pod has {len(pod['containers'])} containers ({names}), but a job ends when one "
+            "container ends: move sidecars to initContainers with `restartPolicy: Always`, or make "
+            "a workflow with one step per container"
+        )
+    for each in (container, *(pod.get("initContainers") or ())):
+        _check_strings(each)
+    name = container.get("name")
+    _rename(pod, container)
+    if container.get("env"):
+        container["env"] = _without_duplicates(container["env"])
+    if pod.pop("restartPolicy", None) == "OnFailure":
+        assumptions.append("a retry starts a new pod, while restartPolicy OnFailure reuses the pod")
+    grace = pod.get("terminationGracePeriodSeconds")
+    grace = GRACE_SECONDS_DEFAULT if grace is None else grace
+    pod["terminationGracePeriodSeconds"] = grace
+    if grace > GRACE_SECONDS_DEFAULT:
+        assumptions.append(f"a cancelled job gets {GRACE_SECONDS_MAX:g} s to stop, not {grace} s")
+    about_pod, about_job = _template_metadata(template), _template_metadata(job_template)
+    if f"{APPARMOR}{name}" in (annotations := about_pod.get("annotations", {})):
+        annotations[f"{APPARMOR}{MAIN}"] = annotations.pop(f"{APPARMOR}{name}")
+    if namespace:  # Kubernetes rejects the Job if a worker for another namespace submits it.
+        about_job["namespace"] = namespace
+    manifest: dict[str, Any] = {"spec": {"template": {"spec": pod}}}
+    if about_pod:
+        manifest["spec"]["template"]["metadata"] = about_pod
+    if about_job:
+        manifest["metadata"] = about_job
+    return {
+        "image": text_of(container.pop("image")),
+        "manifest": manifest,
+        "start_seconds": seconds,
+        "stop_seconds": float(min(grace, GRACE_SECONDS_MAX)),
+    }
+
+
+def _template_metadata(template: Mapping[str, Any]) -> dict[str, Any]:
+    metadata = template.get("metadata") or {}
+    return {name: dict(metadata[name]) for name in ("labels", "annotations") if metadata.get(name)}
+
+
+def _check_strings(container: Mapping[str, Any]) -> None:
+    """Checks that the values are strings. Kubernetes rejects an unquoted number here. Report that
+    now, not on every run."""
+    for field in ("command", "args"):
+        if isinstance(container.get(field), str):
+            raise UnsupportedEntry(f"`{field}` must be a list of strings, not one string")
+        for word in container.get(field) or ():
+            text_of(word)
+    for variable in container.get("env") or ():
+        if variable.get("value") is not None:
+            text_of(variable["value"])
+
+
+def _rename(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
+    """Renames the container and references to it to `main`, because the task follows the container
+    of that name."""
+    if any(each.get("name") == MAIN for each in pod.get("initContainers") or ()):
+        raise UnsupportedEntry(f"an init container has the reserved name {MAIN}: rename it")
+    name, container["name"] = container.get("name"), MAIN
+    pending: list[Any] = [pod]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict):
+            if name and value.get("containerName") == name:
+                value["containerName"] = MAIN
+            pending += value.values()
+        elif isinstance(value, list):
+            pending += value
+
+
+def _without_duplicates(env: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Removes duplicate environment variables. The task merges variables by name. In Kubernetes the
+    last definition of a name wins."""
+    last = {each["name"]: each for each in env}
+    values = " ".join(each.get("value") or "" for each in env)
+    for each in env:
+        if last[each["name"]] is not each and f"$({each['name']})" in values:
+            raise UnsupportedEntry(
+                f"the CronJob's environment variable {each['name']} is defined twice and used in "
+                "a value: give one of the definitions another name"
+            )
+    return [each for each in env if last[each["name"]] is each]

@@ -2,7 +2,7 @@
 
 `task.submit(..., outbox=connection)` inserts the job into a table of the user's database. After the
 commit, a `Relay` submits it to the cluster exactly once, and in order for jobs with the same key.
-`row_claims.py` states these invariants, and `deferred_rows.py` lists the states of a row.
+`row_claims.py` states these invariants and lists the states of a row.
 """
 
 from __future__ import annotations

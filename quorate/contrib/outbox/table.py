@@ -1,6 +1,6 @@
 """The table `quorate_outbox`: its schema, and the SQL dialect of each supported database.
 
-A row is a job that was written in a transaction of the application. `deferred_rows` lists the
+A row is a job that was written in a transaction of the application. `row_claims` lists the
 states that the column `batch` can hold.
 """
 

@@ -12,8 +12,7 @@ from ...application.context import Context, current
 from ...clients.durations import to_seconds
 from . import incremental_cursors
 from .column_types import Column, requested_kind
-from .csv_files import CSV
-from .csv_types import WantedKind
+from .csv_files import CSV, WantedKind
 from .database_connection import SQLiteStore, Store
 from .file_sources_and_targets import TargetFile, source_file
 from .load_runner import STOP, Load, Loaded

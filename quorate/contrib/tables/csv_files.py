@@ -10,17 +10,141 @@ import gzip
 import io
 import re
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from glob import escape
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from .csv_types import DAY, NUMBER, TIME, AmbiguousNumber, WantedKind, check_thousands, expressions
+from .column_types import FLOAT_DIGITS, NUMBERS
 from .database_connection import Store, literal, quoted
 from .errors import LoadRefused
-from .strict_csv_parser import Malformed, Record, records
+
+# -- column types ----------------------------------------------------------------------------------
+# Chooses the type of each CSV column. A column stays text unless every value has the same type.
+#
+# Values that a number would change stay text: 01234, the code 12E3, or the versions 1.1 and 1.10.
+
+SAMPLE_ROWS = 10_000
+# Returns the name of the kind that the target has for a column, "csv" if the target is a CSV file,
+# or "" if the file has to decide.
+WantedKind = Callable[[str], str]
+
+_INTEGER = "(0|[1-9][0-9]*)"
+NUMBER = {
+    ".": rf"-?({_INTEGER}(\.[0-9]+)?|[0-9](\.[0-9]+[eE][+-]?|[eE][+-])[0-9]{{1,3}})",
+    ",": rf"-?({_INTEGER}|[1-9][0-9]{{0,2}}(\.[0-9]{{3}})+)(,[0-9]+)?",
+}
+DAY, TIME = "[0-9]{4}-[0-9]{2}-[0-9]{2}", r"[ T][0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9]{1,6})?)?"
+_ZONE = "(Z|[+-][0-9]{2}(:?[0-9]{2})?)"
+_GROUPED = r"-?[1-9][0-9]{0,2}\.[0-9]{3}"
+
+
+class AmbiguousNumber(Exception):
+    """The arguments are a column, and a value in it that may be a thousand times greater."""
+
+
+class _Cast(NamedTuple):
+    """An expression, and the aggregate condition under which it changes no value."""
+
+    value: str
+    condition: str
+
+
+def expressions(
+    store: Store, raw: str, names: Sequence[str], decimal: str, wanted: WantedKind
+) -> list[str]:
+    """Return the expression that reads each column of the relation `raw`, which has only text."""
+    # A CSV target needs no types either, unless decimal commas have to become points.
+    as_written = ("text", "csv") if decimal == "." else ("text",)
+    casts = [
+        None if wanted(name) in as_written else _candidate(store, raw, name, decimal)
+        for name in names
+    ]
+    # This scan also makes DuckDB check the whole file before the first row is loaded.
+    asked = ", ".join(
+        cast.condition if cast else f"count({quoted(name)}) < 0"
+        for name, cast in zip(names, casts, strict=True)
+    )
+    (found,) = store.ask(f"SELECT {asked} FROM {raw}")
+    result = []
+    for name, cast, fits in zip(names, casts, found, strict=True):
+        column, value = f"trim({quoted(name)})", quoted(name)
+        if cast and fits:
+            value = f"CASE WHEN {column} <> '' THEN {cast.value} END"
+        elif decimal == "," and wanted(name) in NUMBERS:
+            is_number = _matches(column, NUMBER[","])
+            value = f"CASE WHEN {is_number} THEN {_with_point(column)} ELSE {value} END"
+        result.append(f"{value} AS {quoted(name)}")
+    return result
+
+
+def check_thousands(store: Store, raw: str, names: Sequence[str], wanted: WantedKind) -> None:
+    """Raise AmbiguousNumber for a column of numbers in which every point could group thousands."""
+    names = [name for name in names if wanted(name) in ("", *NUMBERS)]
+    asked = []
+    for name in names:
+        column = f"trim({quoted(name)})"
+        fits = f"{column} = '' OR {_matches(column, NUMBER[','])}"
+        if wanted(name):  # Values that are no numbers at all will be rejected one by one.
+            fits += f" OR NOT {_matches(column, NUMBER['.'])}"
+        example = f"first({column}) FILTER ({_matches(column, _GROUPED)})"
+        asked.append(f"CASE WHEN bool_and({fits}) THEN {example} END")
+    found = store.ask(f"SELECT {', '.join(asked)} FROM {raw}")[0] if asked else ()
+    for name, value in zip(names, found, strict=True):
+        if value:
+            raise AmbiguousNumber(name, value)
+
+
+def _candidate(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
+    """Return the first cast that fits the first rows, or None for text."""
+    column = f"trim({quoted(name)})"
+    number = _with_point(column) if decimal == "," else column
+    # A float holds 15 digits, and any longer number that is the shortest form of a float.
+    digits = f"length(ltrim(replace({number}, '.', ''), '-0'))"
+    is_exact = (
+        f" AND ({digits} <= {FLOAT_DIGITS} AND NOT regexp_matches({number}, '[eE].?[0-9]{{3}}') "
+        f"OR TRY_CAST({number} AS DOUBLE)::VARCHAR = {number})"
+    )
+    casts = []
+    for pattern, value, kind, more in (
+        ("0|-?[1-9][0-9]{0,18}", column, "BIGINT", ""),
+        (NUMBER[decimal], number, "DOUBLE", is_exact),
+        ("(?i:true|false)", column, "BOOLEAN", ""),
+        (DAY, column, "DATE", ""),
+        (DAY + TIME, column, "TIMESTAMP", ""),
+        (DAY + TIME + _ZONE, column, "TIMESTAMPTZ", ""),
+    ):
+        fits = f"{_matches(column, pattern)} AND TRY_CAST({value} AS {kind}) IS NOT NULL{more}"
+        condition = f"bool_and({fits}) FILTER ({column} <> '')"
+        if kind == "DOUBLE" and decimal == ".":
+            condition += f" AND {_zeros_are_padding(column)}"
+        casts.append(_Cast(f"CAST({value} AS {kind})", condition))
+    first = f"(SELECT {quoted(name)} FROM {raw} LIMIT {SAMPLE_ROWS})"
+    (found,) = store.ask(f"SELECT {', '.join(cast.condition for cast in casts)} FROM {first}")
+    return next((cast for cast, fits in zip(casts, found, strict=True) if fits), None)
+
+
+def _zeros_are_padding(column: str) -> str:
+    """Return an SQL condition for whether the column's trailing zeros are padding. A trailing zero
+    is padding in 4.0, or if all fractions are equally long, as prices are.
+
+    Otherwise it may carry meaning, as in the versions 1.1 and 1.10."""
+    places = f"nullif(length(split_part({column}, '.', 2)), 0)"
+    has_zero = f"{places} > 1 AND ends_with({column}, '0') AND NOT contains(lower({column}), 'e')"
+    return f"(min({places}) = max({places}) OR bool_or({has_zero}) IS NOT TRUE)"
+
+
+def _with_point(column: str) -> str:
+    return f"replace(replace({column}, '.', ''), ',', '.')"
+
+
+def _matches(column: str, pattern: str) -> str:
+    return f"regexp_full_match({column}, {literal(pattern)})"
+
+
+# -- csv files -------------------------------------------------------------------------------------
 
 DELIMITERS = ",;\t|"
 SAMPLE_CHARACTERS, SAMPLE_RECORDS = 256 * 1024, 1_000
@@ -324,3 +448,98 @@ def _check_distinct(names: Sequence[str], line: int) -> None:
             f"line {line}: two columns are named {doubled!r}. Pass distinct names with CSV(path, "
             "names=[...]), and skip the header with `skip`"
         )
+
+
+# -- strict parser ---------------------------------------------------------------------------------
+# Splits CSV text into records strictly, and reports the line of each fault.
+#
+# DuckDB reads well-formed files. This slower parser reads the sample from which the format is
+# detected, and whole files that DuckDB refuses. Unlike Python's `csv` module, it distinguishes an
+# empty field (NULL) from `""` (an empty string), and knows the line on which a quote was opened.
+
+RECORD_MAX = 2_000_000  # bytes, which is the limit of DuckDB
+_INSIDE_QUOTES = re.compile(r'(?:[^"]+|"")*+')
+_UNDECODED = re.compile("[\udc80-\udcff]")
+
+
+class Record(NamedTuple):
+    """`line` is the line on which the record starts. An unquoted empty cell is None."""
+
+    line: int
+    cells: list[str | None]
+
+    @property
+    def texts(self) -> list[str]:
+        return [(cell or "").strip() for cell in self.cells]
+
+
+class Malformed(ValueError):
+    """The message starts with the number of the line."""
+
+
+def records(lines: Iterable[str], delimiter: str, first_line: int = 1) -> Iterator[Record]:
+    """Yield the records that are not blank. `lines` must keep their line endings."""
+    numbered = _numbered(lines, first_line)
+    for number, line in numbered:
+        if '"' in line:
+            cells = _with_quotes(number, line, numbered, delimiter)
+        else:
+            cells = [cell or None for cell in line.rstrip("\r\n").split(delimiter)]
+        if '"' in line or any(cell and cell.strip() for cell in cells):
+            yield Record(number, cells)
+
+
+def _numbered(lines: Iterable[str], first_line: int) -> Iterator[tuple[int, str]]:
+    for number, line in enumerate(lines, first_line):
+        if not line.isascii() and _UNDECODED.search(line):
+            raise Malformed(
+                f"line {number}: the text is not UTF-8. Name its encoding, as in CSV(path, "
+                "encoding='cp1252') for files that Excel saves on Windows"
+            )
+        if len(line) > RECORD_MAX // 4 and len(line.encode()) > RECORD_MAX:
+            raise Malformed(f"line {number}: the line is longer than 2 MB, which is the limit")
+        yield number, line
+
+
+def _with_quotes(
+    number: int, line: str, following: Iterator[tuple[int, str]], delimiter: str
+) -> list[str | None]:
+    """Parse a row that contains quotes. Like DuckDB, this allows one space before a quoted value,
+    and any spaces after it."""
+    cells: list[str | None] = []
+    at = 0
+    while True:
+        if not line.startswith(('"', ' "') if delimiter != " " else '"', at):
+            end = line.find(delimiter, at)
+            if end < 0:
+                return [*cells, line[at:].rstrip("\r\n") or None]
+            cells.append(line[at:end] or None)
+            at = end + len(delimiter)
+            continue
+        opened, at, parts, size = number, line.index('"', at) + 1, [], 0
+        while (inside := _INSIDE_QUOTES.match(line, at)) and inside.end() == len(line):
+            parts.append(inside[0])
+            size += len(inside[0])
+            (number, line), at = next(following, (0, "")), 0
+            if not number or size > RECORD_MAX:
+                within = " within 2 MB" if number else ""
+                raise Malformed(
+                    f"line {opened}: a quote is never closed{within}. Close it, or write a literal "
+                    'quote as "" inside a quoted value'
+                )
+        assert inside is not None  # The pattern also matches an empty text.
+        cells.append("".join([*parts, inside[0]]).replace('""', '"'))
+        at = inside.end() + 1
+        while delimiter != " " and line.startswith(" ", at):
+            at += 1
+        if line.startswith(delimiter, at):
+            at += len(delimiter)
+        elif line[at : at + 1] in ("", "\r", "\n"):
+            return cells
+        else:
+            problem = "text follows a closing quote"
+            if number > opened:
+                problem = f"a quote is never closed before the next quote on line {number}"
+            raise Malformed(
+                f'line {opened}: {problem}. Write a literal quote as "" inside a quoted value'
+            )

@@ -18,8 +18,7 @@ from ...extend import sync_folder
 from ...wire.outgoing.fsspec_transfer import put_file
 from ...wire.self_cleaning_temp_folders import OwnFolder
 from .column_types import Kind
-from .csv_files import CSV, relation_of
-from .csv_types import WantedKind
+from .csv_files import CSV, WantedKind, relation_of
 from .database_connection import DuckDBStore, Store, literal, quoted
 from .errors import LoadRefused
 from .source_reader import Reader

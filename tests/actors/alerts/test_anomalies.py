@@ -13,9 +13,15 @@ from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts.anomaly_baselines import Baseline, baselines_of, read_buckets
 from cluster.actors.alerts.watched_values import NOTIFY, Measures
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, spread_of
+from cluster.history.hourly_and_daily_totals import (
+    DAY_MS,
+    HOUR_MS,
+    Key,
+    Total,
+    spread_of,
+    write_totals,
+)
 from cluster.history.sqlite_store import Store
-from cluster.history.totals_writer import write_totals
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, RegisterWorker, RemoveWorker

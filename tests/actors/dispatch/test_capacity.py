@@ -112,7 +112,7 @@ def test_whatever_happens_to_workers_the_most_free_one_is_found(
     """Also where they are found as among many kinds of them."""
     rng = random.Random(seed)
     if seed % 2:
-        monkeypatch.setattr(capacity_module, "MANY", 0)
+        monkeypatch.setattr(capacity_module, "MANY_POOLS", 0)
     offers = [offer("a"), offer("b"), offer("a", "b"), offer("a", queues=("*",))]
     capacity, specs = Capacity(), dict[Session, WorkerSpec]()
     sessions = [Session(n, FakeSink(), 0, 0) for n in range(12)]

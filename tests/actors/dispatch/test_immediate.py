@@ -10,7 +10,7 @@ from actor_rig import SPEC, FakeSink, Rig, virtual
 from cluster.actors.dispatch.immediate_dispatch import TAKERS_MAX
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.backup.detach_restored_state import detach
+from cluster.backup.restore import detach
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import (

@@ -124,7 +124,7 @@ def test_nobody_waits_for_a_worker_that_could_take_him(
     """Whatever happens, and however little one pass looks at."""
     rng = random.Random(seed)
     if seed % 4 > 1:
-        monkeypatch.setattr(capacity, "MANY", 0)
+        monkeypatch.setattr(capacity, "MANY_POOLS", 0)
     if seed % 2:
         monkeypatch.setattr(placement, "CHECKS_AT_ONCE", 7)
         monkeypatch.setattr(placement, "LANES_AT_ONCE", 3)

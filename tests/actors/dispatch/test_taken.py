@@ -15,7 +15,7 @@ from cluster.actors.dispatch.assignment_wire_format import Assigned, AssignedTog
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.change_commands import ChangeJob, HoldJobs
+from cluster.machine.jobs.commands import ChangeJob, HoldJobs
 from cluster.machine.jobs.storage import waiting_job_ranges
 from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs, joined
 from cluster.machine.limits.table import SetLimit

@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any, cast
 
 from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
-from cluster.backup.layout_and_retention import BackupFolder
+from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder, FolderOwner, decode_owner
 from cluster.backup.log_archive import kept_files, read_entries
 from cluster.backup.node_interface import Source
-from cluster.backup.one_incarnation_per_folder import MARK, FolderOwner, decode_owner
 from cluster.consensus import ReadError, ReadFailure
 from cluster.consensus.members.member_list import first_members
 from cluster.consensus.snapshots.file import SnapshotFile, write_content
@@ -135,7 +134,7 @@ class Rig:
         return {path.name: path.read_bytes() for path in self.backup_folder.folder.iterdir()}
 
     def mark(self) -> FolderOwner:
-        return decode_owner((self.backup_folder.folder / MARK).read_bytes(), "here")
+        return decode_owner((self.backup_folder.folder / OWNER_FILE).read_bytes(), "here")
 
     @property
     def refused(self) -> float:

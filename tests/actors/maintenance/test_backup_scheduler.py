@@ -15,9 +15,9 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster.actors.maintenance import backup_scheduler as keeping
 from cluster.backup import open_bundle
+from cluster.backup.layout_and_retention import OWNER_FILE, FolderOwner
 from cluster.backup.log_archive import KeptLog, kept_files, read_entries
 from cluster.backup.object_store import Store
-from cluster.backup.one_incarnation_per_folder import MARK, FolderOwner
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +29,7 @@ def looks_each_turn(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def without_mark(old: Rig) -> None:
     """As an earlier release left it."""
-    (old.backup_folder.folder / MARK).unlink()
+    (old.backup_folder.folder / OWNER_FILE).unlink()
 
 
 async def test_the_first_life_marks_the_shelf_and_keeps_all(tmp_path: Path) -> None:
@@ -158,7 +158,7 @@ async def test_a_mark_that_cannot_be_read_is_a_failure_and_nothing_is_written(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     old = await lived(tmp_path)
-    (old.backup_folder.folder / MARK).write_bytes(b"{")
+    (old.backup_folder.folder / OWNER_FILE).write_bytes(b"{")
     before = old.files()
     new = Rig(tmp_path, 60, "abc")
     new.raft.is_leader = True
@@ -174,7 +174,7 @@ async def test_another_lifes_objects_stay_in_the_store(tmp_path: Path) -> None:
     store = Store(f"{STORE}/{CLUSTER.hex()}")
     await lived(tmp_path / "old", store=STORE)
     before = store.sizes()
-    assert MARK in before
+    assert OWNER_FILE in before
     new = Rig(tmp_path / "new", 5, "xyz", STORE, keep=1)
     new.raft.is_leader = True
     await new.turn()
@@ -188,13 +188,13 @@ async def test_another_lifes_objects_stay_in_the_store(tmp_path: Path) -> None:
     new.raft.apply(1)
     await new.sent()
     assert new.refused == 0
-    assert {name.split("-")[0] for name in store.sizes()} == {MARK, "full", "log"}
+    assert {name.split("-")[0] for name in store.sizes()} == {OWNER_FILE, "full", "log"}
 
 
 async def test_a_store_without_a_mark_is_refused_by_its_names(tmp_path: Path) -> None:
     store = Store(f"{STORE}/{CLUSTER.hex()}")
     await lived(tmp_path / "old", store=STORE)
-    store.remove([MARK])
+    store.remove([OWNER_FILE])
     before = store.sizes()
     new = Rig(tmp_path / "new", 50, "xyz", STORE)
     await new.sent()
@@ -202,7 +202,7 @@ async def test_a_store_without_a_mark_is_refused_by_its_names(tmp_path: Path) ->
     again = Rig(tmp_path / "again", 51, "abc", STORE)
     await again.sent()
     assert again.refused == 0
-    assert MARK in store.sizes()
+    assert OWNER_FILE in store.sizes()
 
 
 async def test_a_slow_store_does_not_hold_up_the_kept_log(

@@ -10,8 +10,15 @@ import pytest
 from actor_rig import LATENCY_S, virtual
 
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.clock_skew_monitor import SETTLE_MS, ClockWatch, PeerClockError
-from cluster.actors.time.peer_clocks import FRESH_MS, ROUND_TRIP_MS_MAX, ClockAnswer, PeerClocks
+from cluster.actors.time.clock_skew_monitor import (
+    FRESH_MS,
+    ROUND_TRIP_MS_MAX,
+    SETTLE_MS,
+    ClockAnswer,
+    ClockWatch,
+    PeerClockError,
+    PeerClocks,
+)
 from cluster.clock import WAIT_MS, GuardedClock, Trust, Votes
 from cluster.consensus import ConsensusConfig, PeerStatus, Role
 from cluster.consensus.members.member_list import MemberList, first_members

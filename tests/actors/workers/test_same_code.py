@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.insight.scaling.pools_across_releases import SameCode
+from cluster.insight.scaling.worker_pools import SameCode
 
 
 class Task(str):

@@ -13,7 +13,7 @@ from acceptor_rig import JOB, Served, post
 from api_fakes import Api
 
 from cluster.actors.services_for_api import AttemptError
-from cluster.api.access import auth_middleware, expired_key_disconnect
+from cluster.api.access import auth_middleware
 from cluster.api.access.principals import Keyring
 from cluster.api.nodes.peer_history_client import PeerHistoryClient
 from quorate import AccessDenied, Client
@@ -117,7 +117,7 @@ async def test_a_revoked_key_and_an_expired_one_end_at_once(api: Api) -> None:
 async def test_what_waits_and_streams_end_with_their_key(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(expired_key_disconnect, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(auth_middleware, "CHECK_INTERVAL_S", 0.01)
     admin = await opened(api)
     made = (await api("POST", "/v1/keys", {"name": "w", "role": "worker"}, **admin)).json
     mine = bearer(made["key"])

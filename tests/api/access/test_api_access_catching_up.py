@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from api_fakes import NOW_MS, Api, until
 
-from cluster.api.access import expired_key_disconnect
+from cluster.api.access import auth_middleware
 from cluster.api.access.api_keys_from_unapplied_log import changes_in, with_changes
 from cluster.api.access.principals import Keyring, new_secret
 from cluster.api.http.forwarding import Forwarding
@@ -64,7 +64,7 @@ async def test_a_write_whose_node_becomes_the_leader_while_it_waits(
 async def test_a_stream_on_a_follower_ends_when_the_keys_arrive(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(expired_key_disconnect, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(auth_middleware, "CHECK_INTERVAL_S", 0.01)
     api.node.follow(None)
     async with api.client.get("/v1/stats/stream") as stream:
         assert await stream.content.readany()

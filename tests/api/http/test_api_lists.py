@@ -4,7 +4,7 @@ import pytest
 
 from cluster.actors.services_for_api import AttemptError, Overloaded
 from cluster.api.jobs import write_route_helpers
-from cluster.api.jobs.many import bulk_cancel_retry_status, selection
+from cluster.api.jobs.many import bulk_cancel_retry_status
 from cluster.machine import views
 from cluster.machine.undo.log import BeginUndo
 
@@ -146,7 +146,7 @@ async def test_bulk_by_ids_answers_each(api):
 @pytest.mark.usefixtures("amount")
 async def test_bulk_by_filter_works_in_rounds(api, monkeypatch):
     monkeypatch.setattr(bulk_cancel_retry_status, "IDS_MAX", 3)
-    monkeypatch.setattr(selection, "IDS_MAX", 3)
+    monkeypatch.setattr(bulk_cancel_retry_status, "IDS_MAX", 3)
     for _ in range(5):
         await api.submit(tags=["old"])
     keep = await api.submit()

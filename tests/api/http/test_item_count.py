@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from cluster.api.errors import ProblemError
-from cluster.api.http import json_item_count
-from cluster.api.http.json_item_count import crowded_field, has_more
-from cluster.api.http.request_body_decoding import BodyDecoder
+from cluster.api.http import request_body_decoding
+from cluster.api.http.request_body_decoding import BodyDecoder, crowded_field, has_more
 from cluster.clock import SystemClock
 from cluster.machine.base.yielding_generators import at_once
 from quorate.wire.schedules import ScheduleRequest
@@ -31,7 +30,7 @@ def test_what_is_cut_off_has_an_end(raw: bytes) -> None:
 def test_one_long_text_is_looked_at_in_parts(part: bytes) -> None:
     raw = b'["' + b"," * 10 + part * (1 << 20) + b'"]'
     steps = sum(1 for _ in has_more(raw, 10))
-    assert steps > len(raw) // (json_item_count.BYTES_AT_ONCE + 32_768)
+    assert steps > len(raw) // (request_body_decoding.BYTES_AT_ONCE + 32_768)
 
 
 FULL = b"[" + b"{}," * 50_000 + b"{}]"

@@ -11,7 +11,7 @@ from cluster.actors.time_slicing import SLICE_MS
 from cluster.api.jobs.dead_letters.grouping_by_cause import OLD_MS, Scans, cleaned
 from cluster.api.jobs.many import replay_payload_patch
 from cluster.api.jobs.many.replay_payload_patch import merged, merged_payload
-from cluster.clock.clock_interface import ManualClock
+from cluster.clock import ManualClock
 from cluster.machine.state import State
 from quorate.wire.parsing.flags_encoded_as_whitespace import ALONE, NAMED
 

@@ -15,10 +15,9 @@ from cluster.api.errors import ProblemError
 from cluster.api.jobs import request_to_job_groups
 from cluster.api.jobs.description_and_metadata import Noted, text_of
 from cluster.api.jobs.keys_and_worker_requirements import job_keys_of
-from cluster.api.jobs.many import homogeneous_batch as alike
-from cluster.api.jobs.many.batch_body import decode_batch
+from cluster.api.jobs.many import batch_body as alike
+from cluster.api.jobs.many.batch_body import Grouped, decode_batch
 from cluster.api.jobs.many.batch_submission import accepted
-from cluster.api.jobs.many.homogeneous_batch import Grouped
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.command_results import Submitted
 from cluster.machine.jobs.keys.limit_key_table import KeySet

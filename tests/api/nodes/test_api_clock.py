@@ -7,8 +7,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import NOW_MS, Api, ScriptedNode
 
-from cluster.actors.time.clock_skew_monitor import PeerClockError
-from cluster.actors.time.peer_clocks import ClockAnswer
+from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
 from cluster.clock import Trust, host_id
 from cluster.consensus_settings import release

@@ -13,8 +13,7 @@ from tenants_rig import Tenants
 
 from cluster.api.forecast import _queue
 from cluster.history import pruning_and_merging as upkeep
-from cluster.insight.forecast.run_simulation import QueueResult
-from cluster.insight.forecast.uncertainty_warnings import COMING, WORKERS
+from cluster.insight.forecast.run_simulation import COMING, WORKERS, QueueResult
 from quorate import Client, Scheduler, Worker
 from quorate.cli.cluster.forecast import lines
 from quorate.testing import local_node

@@ -4,7 +4,7 @@ import pytest
 
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, BeginLife
-from cluster.machine.incarnation.counter_values_after_restore import await_incarnation
+from cluster.machine.ids_after_restore import await_incarnation
 from cluster.schedule_timing_types import COUNT_MAX
 
 NOON = {"name": "t", "schedule": "0 12 * * *"}

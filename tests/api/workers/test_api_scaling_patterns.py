@@ -10,9 +10,8 @@ import pytest
 from api_fakes import Api
 
 from cluster.history import hourly_and_daily_totals
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, write_totals
 from cluster.history.sqlite_store import Store, transaction
-from cluster.history.totals_writer import write_totals
 from cluster.insight.scaling.arrival_prediction import DAY, STEP_MS, expected_jobs
 
 NOW = 100 * DAY

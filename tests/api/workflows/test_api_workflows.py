@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from api_fakes import Api, FakeWorker, until
 
-from cluster.api.workflows.flatten_nested_workflows import lay_out
+from cluster.api.workflows.validate_and_plan_steps import lay_out
 from cluster.machine.jobs import lifecycle
 from quorate.wire.workflows import StepRequest, WorkflowRequest
 

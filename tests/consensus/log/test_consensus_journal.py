@@ -13,7 +13,7 @@ from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import NO_OP, Journal
 from cluster.consensus.log.recovery import Recovered, read_journal, settle
 from cluster.consensus.snapshots.file import SnapshotFile
-from cluster.consensus.snapshots.install import align
+from cluster.consensus.snapshots.receive_and_install import align
 
 CLUSTER = b"c" * 16
 State = tuple[list[tuple[bytes, int, int]], int, str | None]

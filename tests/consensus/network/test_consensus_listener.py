@@ -27,10 +27,10 @@ from mesh_helpers import (
 
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.counters import Counters
-from cluster.consensus.network.handshake import MAGIC, PROOF_BYTES, Handshake
 from cluster.consensus.network.listener import Listener, is_loopback
 from cluster.consensus.network.mesh import PENDING_MAX, PendingConnections, source_of
 from cluster.consensus.network.message_format import FRAME, encode_frame
+from cluster.consensus.network.peer_connection import MAGIC, PROOF_BYTES, Handshake
 
 # Pending connections ---------------------------------------------------------------------------
 

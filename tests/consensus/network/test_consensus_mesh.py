@@ -22,10 +22,9 @@ from mesh_helpers import (
     started,
 )
 
-from cluster.consensus.network.handshake import GREETING_BYTES, MAGIC
 from cluster.consensus.network.mesh import Mesh, Refused
 from cluster.consensus.network.message_format import PROTOCOL, VoteReply, encode_frame
-from cluster.consensus.network.peer_connection import FULL_READ_BYTES
+from cluster.consensus.network.peer_connection import FULL_READ_BYTES, GREETING_BYTES, MAGIC
 
 
 async def claim(mesh: Mesh, node_id: str, boot_id: bytes) -> Stream:

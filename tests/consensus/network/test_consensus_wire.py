@@ -7,7 +7,6 @@ import struct
 
 import pytest
 
-from cluster.consensus.network.handshake import Handshake, HandshakeError
 from cluster.consensus.network.message_format import (
     FRAME_BYTES_MAX,
     Append,
@@ -20,6 +19,7 @@ from cluster.consensus.network.message_format import (
     encode_entries,
     encode_frame,
 )
+from cluster.consensus.network.peer_connection import Handshake, HandshakeError
 
 KEY = b"k" * 32
 ENTRIES = [(b"\x00one", 7, 2), (b"\x01", 8, 3)]

@@ -22,7 +22,7 @@ from cluster.consensus.snapshots.file import (
     validate,
     write_content,
 )
-from cluster.consensus.snapshots.receive import SnapshotReceiver, VerifiedSnapshot
+from cluster.consensus.snapshots.receive_and_install import SnapshotReceiver, VerifiedSnapshot
 from cluster.consensus.snapshots.send import SnapshotSender
 from cluster.consensus.snapshots.store import SnapshotStore
 

@@ -31,7 +31,7 @@ from cluster.machine.command_results import Registered, Result, Settled, Submitt
 from cluster.machine.limits.table import rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows import map_item_payloads as items
+from cluster.machine.workflows import advancing as items
 
 HERE = Path(__file__).parent
 LIVES = 40

@@ -18,8 +18,8 @@ from aiohttp import web
 from quorate import QuorateError
 from quorate.contrib.engines.base import EngineUnavailable
 from quorate.contrib.engines.kubernetes import credentials
-from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import find_access
+from quorate.contrib.engines.kubernetes.engine import KubernetesApi
 
 x509 = pytest.importorskip("cryptography.x509")
 

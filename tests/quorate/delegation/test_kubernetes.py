@@ -15,9 +15,8 @@ import quorate
 from chaos.live.delegated.kubernetes import FakeKubernetes
 from quorate.contrib.engines import base
 from quorate.contrib.engines.kubernetes import engine as engines
-from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import Access, find_access
-from quorate.contrib.engines.kubernetes.engine import KubernetesEngine, names_of_all
+from quorate.contrib.engines.kubernetes.engine import KubernetesApi, KubernetesEngine, names_of_all
 from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, manifest_of
 from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.errors import RetryLater

@@ -13,8 +13,7 @@ from aiohttp import web
 
 from chaos.live.delegated.rigs import RAY_TOKEN, let_programs_attach, ray
 from quorate.contrib.engines import base
-from quorate.contrib.engines.ray.api import RayApi
-from quorate.contrib.engines.ray.engine import RayEngine, names_of_all
+from quorate.contrib.engines.ray.engine import RayApi, RayEngine, names_of_all
 from quorate.contrib.engines.ray.task_payload import RayPayload, submission_of
 from quorate.testing import ContextStub
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cluster.actors import step_backpressure as step_room
-from cluster.actors.maintenance import dead_letter_step_pruner
+from cluster.actors.maintenance import dead_letter_pruner
 from cluster.machine.durable import table
 from quorate import Context, JobFailed, Scheduler, Worker
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
@@ -26,7 +26,7 @@ TEXT = "x" * 200  # With its record it takes a hundredth of the limit.
 async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
     monkeypatch.setattr(table, "BYTES_MAX", LIMIT_BYTES)
     monkeypatch.setattr(step_room, "PAUSE_SECONDS_MIN", 0.2)
-    monkeypatch.setattr(dead_letter_step_pruner, "CHECK_EVERY_MS", 0)
+    monkeypatch.setattr(dead_letter_pruner, "CHECK_EVERY_MS", 0)
     async with local_node() as url:
         scheduler = Scheduler(url, retry_seconds=10)
         await scheduler.client.upgrade()

@@ -17,7 +17,7 @@ from quorate.clients.transport import Transport
 from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import Claims, Outcome
 from quorate.errors import error_from_problem
-from quorate.outbox import Relay, claims, deferred_rows, relay, relay_connection
+from quorate.outbox import Relay, claims, relay, relay_connection
 
 IN_ORDER = {"key": "page", "on_conflict": "in_strict_order"}
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)
@@ -25,7 +25,7 @@ on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indir
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(deferred_rows, "PAUSE_MAX_SECONDS", 0.05)
+    monkeypatch.setattr(claims, "PAUSE_MAX_SECONDS", 0.05)
     monkeypatch.setattr(claims, "REVIEW_EVERY_SECONDS", 0.02)
 
 

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from quorate.contrib.outbox.database_drivers import database_at
-from quorate.contrib.outbox.database_urls import mysql_options, postgresql_url
+from quorate.contrib.outbox.database_drivers import database_at, mysql_options, postgresql_url
 from quorate.contrib.outbox.relay_connection import Connection
 from quorate.errors import QuorateError
 

@@ -12,7 +12,7 @@ from consensus_helpers import until
 
 from quorate import Scheduler
 from quorate.cli.command_line import run
-from quorate.contrib.outbox.relay_batch_submission import text_now
+from quorate.contrib.outbox.relay import text_now
 from quorate.contrib.outbox.row_claims import Row
 from quorate.outbox import Relay
 from quorate.testing import eager, local_node, submitted

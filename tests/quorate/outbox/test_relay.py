@@ -20,7 +20,7 @@ from quorate import Scheduler, ValidationError
 from quorate.cli.command_line import run
 from quorate.clients.transport import Transport
 from quorate.contrib.outbox.insert_in_transaction import as_ascii, as_written
-from quorate.contrib.outbox.relay_batch_submission import NUMBER_HEADER
+from quorate.contrib.outbox.relay import NUMBER_HEADER
 from quorate.outbox import NotSubmitted, OutboxMissing, Relay, table_sql
 from quorate.testing import local_node
 

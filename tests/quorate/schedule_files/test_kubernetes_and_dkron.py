@@ -10,11 +10,10 @@ import pytest
 
 from chaos.live.delegated.kubernetes import FakeKubernetes
 from quorate.contrib.engines import base
-from quorate.contrib.engines.kubernetes.api import KubernetesApi
 from quorate.contrib.engines.kubernetes.credentials import Access
-from quorate.contrib.engines.kubernetes.engine import KubernetesEngine
+from quorate.contrib.engines.kubernetes.engine import KubernetesApi, KubernetesEngine
 from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, manifest_of
-from quorate.contrib.importers import dkron, go_cron, kubernetes
+from quorate.contrib.importers import cron_dialect_translation, dkron, kubernetes
 from quorate.contrib.importers.import_plan import Entry, Planned, Refused, UnsupportedEntry
 from quorate.contrib.importers.yaml_documents import Document, json_documents, yaml_documents
 from quorate.testing import ContextStub
@@ -324,17 +323,17 @@ def test_helm_output_and_api_lists_are_read() -> None:
     ],
 )
 def test_days_combine_as_in_robfig_cron(theirs: str, ours: str) -> None:
-    assert go_cron.timing(theirs, "UTC")["schedule"] == ours
+    assert cron_dialect_translation.go_timing(theirs, "UTC")["schedule"] == ours
 
 
 @pytest.mark.parametrize("text", ["0 22-2 * * *", "0 3 L * *", "H 3 * * *", "*/0 * * * *", "@x"])
 def test_what_robfig_cron_rejects_is_refused(text: str) -> None:
     with pytest.raises(UnsupportedEntry):
-        go_cron.timing(text, "UTC")
+        cron_dialect_translation.go_timing(text, "UTC")
 
 
 def test_clock_changes_and_intervals_follow_the_source() -> None:
-    assert go_cron.timing("30 2 * * *", "Europe/Berlin")["dst"] == {
+    assert cron_dialect_translation.go_timing("30 2 * * *", "Europe/Berlin")["dst"] == {
         "gap": "skip",
         "overlap": "both",
     }

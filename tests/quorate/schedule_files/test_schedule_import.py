@@ -14,7 +14,7 @@ import pytest
 
 from quorate import Client
 from quorate.cli import main
-from quorate.contrib.importers.cli import format_detection, import_runner
+from quorate.contrib.importers.cli import import_runner, read_sources
 from quorate.contrib.importers.cli.import_runner import Refusal, Row, _checked
 from quorate.contrib.importers.import_plan import Planned
 from quorate.contrib.importers.reimport_matching import Step
@@ -136,7 +136,7 @@ async def test_a_machine_in_another_zone_moves_no_times(
 
     async def zones(zone: str, *flags: str) -> tuple[int, set[str]]:
         monkeypatch.setattr(import_runner, "machine_zone", lambda: (zone, "TZ"))
-        monkeypatch.setattr(format_detection, "machine_zone", lambda: (zone, "TZ"))
+        monkeypatch.setattr(read_sources, "machine_zone", lambda: (zone, "TZ"))
         code = await asyncio.to_thread(main, [*words, *flags])
         return code, {view.timezone for view in await node.schedules.list()}
 

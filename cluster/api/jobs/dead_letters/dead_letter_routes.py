@@ -14,8 +14,7 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import room_for_jobs
 from cluster.api.jobs.dead_letters import grouping_by_cause as failures
-from cluster.api.jobs.dead_letters.grouping_by_cause import filter_of
-from cluster.api.jobs.dead_letters.query_parameters import DeadLettersQuery
+from cluster.api.jobs.dead_letters.grouping_by_cause import DeadLettersQuery, filter_of
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
     answer,
@@ -26,9 +25,8 @@ from cluster.api.jobs.lookup_and_listing import (
     parse_job_id,
     unknown_job,
 )
-from cluster.api.jobs.many.bulk_cancel_retry_status import items_of
+from cluster.api.jobs.many.bulk_cancel_retry_status import Selection, items_of, seen_by_ids
 from cluster.api.jobs.many.replay_payload_patch import replay_merged
-from cluster.api.jobs.many.selection import Selection, seen_by_ids
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import Opened, open_undo
 from cluster.machine import views

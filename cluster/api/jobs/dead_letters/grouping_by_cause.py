@@ -20,17 +20,19 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.error_redaction import sees_errors
+from cluster.api.access.payload_redaction import sees_errors
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own
 from cluster.api.access.response_decryption import plain_text
 from cluster.api.access.tenant_name_prefixes import own
-from cluster.api.jobs.dead_letters.query_parameters import FailuresQuery
+from cluster.api.endpoint_framework import ReadQuery
 from cluster.api.jobs.description_and_metadata import pairs_of, search_of
+from cluster.api.shared_query_types import Limit, MetadataTexts, Preview, Words
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.views import Failure, JobFilter
-from quorate.wire.dead_letters import DeadFilterRequest
+from quorate.wire.base import Cursor
+from quorate.wire.dead_letters import DeadFilterRequest, ErrorText, GroupId
 
 MESSAGE_CHARACTERS_MAX = 300
 QUEUES_MAX = 10
@@ -211,3 +213,27 @@ async def groups_of(services: Services, wanted: DeadFilterRequest, slices: Slice
             )  # fmt: skip
         group.add(failure)
     return sorted(groups.values(), key=lambda each: (-each.count, each.name, each.id))
+
+
+# -- query parameters ------------------------------------------------------------------------------
+# The query parameters of the dead-letter routes.
+
+
+class FailuresQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
+    """A job must match all given filters. `error` and `group` match only dead letters."""
+
+    queue: str = ""
+    name: str = ""
+    tag: str = ""
+    error: ErrorText = ""
+    group: GroupId = ""
+    metadata: MetadataTexts = ()
+    description: Words = ""
+
+
+class DeadLettersQuery(FailuresQuery, forbid_unknown_fields=True, frozen=True):
+    """Filters and pages dead letters. `cursor` is the `next_cursor` of the previous page."""
+
+    limit: Limit = 50
+    cursor: Cursor = ""
+    preview: Preview = 0

@@ -29,8 +29,7 @@ from cluster.api.jobs.admission import refusals, wanted_by
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.job_dependencies import UnknownJobs
-from cluster.api.jobs.many.batch_body import check_count, decode_batch
-from cluster.api.jobs.many.homogeneous_batch import Grouped
+from cluster.api.jobs.many.batch_body import Grouped, check_count, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,

@@ -17,12 +17,12 @@ from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import own, shown
 from cluster.api.endpoint_framework import Call, ReadQuery, Routes
 from cluster.api.jobs.dead_letters import grouping_by_cause
-from cluster.api.jobs.dead_letters.query_parameters import FailuresQuery
+from cluster.api.jobs.dead_letters.grouping_by_cause import FailuresQuery
 from cluster.api.jobs.description_and_metadata import search_of
 from cluster.api.jobs.lookup_and_listing import kinds_of, live_ids
 from cluster.machine import views
 from cluster.machine.views import JobFilter
-from cluster.machine.workers.requirement_checks import RequirementChecker
+from cluster.machine.workers.job_requirements import RequirementChecker
 from cluster.policy.dispatch import Facts, blocking_gates
 from quorate.wire.bulk_operations import CountAnswer, HeldAnswer, HeldJobs
 

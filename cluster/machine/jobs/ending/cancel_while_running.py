@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters.table import DeadJob
+from cluster.machine.jobs.dead_letters import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique

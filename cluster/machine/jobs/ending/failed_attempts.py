@@ -16,7 +16,7 @@ from cluster.machine.feature_level_support import CORRECTIONS, RELAYS, REPAIRS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
-from cluster.machine.jobs.keys.app_release_pinning import ask_release
+from cluster.machine.jobs.keys.limit_key_table import ask_release
 from cluster.machine.jobs.per_job_cost_totals import WASTED, pay
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import circuit_breakers

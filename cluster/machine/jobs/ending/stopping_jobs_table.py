@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters.table import (
+from cluster.machine.jobs.dead_letters import (
     DeadColumns,
     DeadJob,
     columns_of,

@@ -17,8 +17,7 @@ from msgspec.structs import replace
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_group, extra_of
-from cluster.machine.jobs.keys.previous_job_with_same_key import next_before
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, next_before
 from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_AFTER,

@@ -15,13 +15,19 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import same_length
 from cluster.machine.limits.table import Kind, Name, Subject
-from cluster.machine.workers.job_requirements import ResourceReservations, Wants
+from cluster.machine.workers.job_requirements import (
+    ResourceReservations,
+    Wants,
+    release_of,
+    with_release,
+)
 from cluster.schedule_timing_types import Count
 from quorate.wire.parsing import size_limits as limits
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Job, Tables
     from cluster.machine.time.correct_one_timestamp import Shift
+
 
 KEYS_MAX = limits.KEYS_MAX  # per job
 ONE_KEY = 2  # the length of a tuple with one name and one value
@@ -409,3 +415,20 @@ class JobKeys:
         sets = Counter(place.subject for row in self._sets.values() for place in row.places)
         assert sets == {p.subject: p.sets for p in self._places() if p.sets}, "places"
         assert all(place.running >= 0 for place in self._places()), "negative running count"
+
+
+# -- app release pinning ---------------------------------------------------------------------------
+# Pins a job to a release of the user's code, which is stored as a required worker label.
+
+
+def ask_release(table: JobKeys, job_id: int, release: str) -> None:
+    """Make a job that is not running require workers of this release. "" allows any release."""
+    if not (release or table.placed):
+        return
+    wants = table.wants(job_id)
+    if release_of(wants) == release:
+        return
+    keys, wants = table.of(job_id), with_release(wants, release)
+    table.drop(job_id)
+    if keys or wants is not None:
+        table.put(job_id, KeySet(keys, wants))

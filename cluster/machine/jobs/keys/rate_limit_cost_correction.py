@@ -10,7 +10,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.feature_level_support import CORRECTIONS
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.change_commands import CorrectCost
+from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.limits.table import MS_NS, Subject
 

@@ -16,12 +16,12 @@ from msgspec import Struct
 from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, Relays
-from cluster.machine.jobs.keys.previous_job_with_same_key import live_before
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs
     from cluster.machine.jobs.storage.rows import JobExtra
     from cluster.machine.state import State
+
 
 REQUEST, UNIQUE = "r:", "u:"
 CACHED = "\n\ncache"  # Neither a key nor a task name can contain a newline.
@@ -141,3 +141,36 @@ def forget_keys(state: State, bucket_ms: int) -> list[str]:
         if record is not None and 0 < record.expires_ms <= bucket_ms:
             del table[key]
     return sorted(others)
+
+
+# -- previous job with same key --------------------------------------------------------------------
+# Finds a job's predecessor among the jobs with the same unique key: see `in_order_and_debounce`.
+#
+# A predecessor may be cancelled or expire while it waits, a cancelled attempt may still be running,
+# and dead letters block jobs in strict order. So when a job ends, its successor looks up what it
+# must wait for next.
+
+
+def next_before(state: State, key: str, job_id: int, before: int, *, is_strict: bool) -> int:
+    """Return the job that `job_id` must now wait for, searching back from `before`, or 0 if
+    none."""
+    tables = state.tables
+    stopping, dead = tables.stopping, tables.dead
+    while before and not (
+        before in tables.jobs or before in stopping.by_job or (is_strict and before in dead)
+    ):
+        before = tables.dependents.before(before)
+    if not before:
+        before = stopping.last_of_key(key, job_id)
+    if not before and is_strict:
+        before = dead.last_of_key(key, job_id)
+    return before
+
+
+def live_before(state: State, key: str, job_id: int) -> int:
+    """Return the job's nearest live predecessor with this key, or 0 if there is none."""
+    live, before = state.tables.jobs, state.tables.dependents.before(job_id)
+    while before and before not in live:
+        before = state.tables.dependents.before(before)
+    extra = live[before].extra if before else None
+    return before if extra is not None and extra.unique_key == key else 0

@@ -28,8 +28,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     outcome_json,
     root_cause,
 )
-from cluster.machine.jobs.keys.previous_job_with_same_key import next_before
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, next_before
 from cluster.machine.jobs.links.commands import (
     Callback,
     DatedGroup,

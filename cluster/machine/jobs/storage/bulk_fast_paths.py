@@ -24,7 +24,7 @@ from cluster.machine.base.feature_levels import ISOLATION
 from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
 from cluster.machine.jobs.assignment_limit_checks import consecutive
-from cluster.machine.jobs.dead_letters.table import DeadJob, columns_of, for_many
+from cluster.machine.jobs.dead_letters import DeadJob, columns_of, for_many
 from cluster.machine.jobs.ending.side_data_for_history import finder
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs

@@ -267,7 +267,7 @@ class Task:
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **more: Any
     ) -> None:
         """Sets what `result.state` and `result.info` show while the task runs."""
-        from ..update_state import report_state
+        from ..states_beyond_job_status import report_state
 
         request = self.request
         if task_id not in (None, request.id):

@@ -28,8 +28,8 @@ class KubernetesJob(Delegated):
 
     @cached_property
     def _api(self) -> Any:
-        from ..kubernetes.api import KubernetesApi
         from ..kubernetes.credentials import find_access
+        from ..kubernetes.engine import KubernetesApi
 
         api = KubernetesApi(find_access(), self._tools.engines.kubernetes)
         self._tools.on_closing.append(api.close)

@@ -26,7 +26,7 @@ class RayJob(Delegated):
 
     @cached_property
     def _api(self) -> Any:
-        from ..ray.api import RayApi
+        from ..ray.engine import RayApi
 
         api = RayApi(self._tools.engines.ray)
         self._tools.on_closing.append(api.close)

@@ -82,7 +82,7 @@ def add(
 def run_import(fields_of: FieldsOf, args: Namespace) -> int:
     """Runs `quorate schedules import`."""
     from .import_runner import import_all
-    from .source_arguments import sources
+    from .read_sources import sources
 
     found = sources(args)
     options = fields_of(args)

@@ -1,0 +1,240 @@
+"""Validates, stores and submits the jobs that rules and hooks start."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import UNSET, Raw, Struct
+
+from cluster.actors.payloads.command_encryption import opened_row
+from cluster.actors.payloads.encryption_envelopes import literal
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import Principal, prefix_of
+from cluster.api.access.role_permissions import ROLES
+from cluster.api.errors import ProblemError, require_level, require_rules
+from cluster.api.hooks.webhook_body_parsing import lenient_json
+from cluster.api.http.request_body_decoding import encode_json
+from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
+from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.request_to_job_groups import group_alone
+from cluster.api.jobs.write_route_helpers import RequestKey, earlier_result_if_full, submit
+from cluster.machine.command_results import Submitted
+from cluster.machine.commands import JobGroup
+from cluster.machine.event_rules import Rule
+from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.hooks import Hook
+from cluster.machine.workflows.output_conditions import value_at
+from quorate.wire.hooks import DeduplicateBy
+from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
+from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
+from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.triggered_jobs import StartedRequest
+
+log = logging.getLogger("quorate.api")
+
+LOG_AGAIN_MS = 600_000
+LOGGED_MAX = 10_000  # rules and hooks
+FIELDS = StartedRequest.__struct_fields__
+_decode = msgspec.json.Decoder(StartedRequest).decode
+
+
+def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
+    """Validates the job of a rule or hook and returns its JSON definition. `tag` is the tag that
+    each job will get. Raises ProblemError if such a job could not be submitted."""
+    if len(tag) > LABEL_CHARACTERS_MAX:
+        raise refuse(
+            "/name",
+            f"The name of this event rule or webhook is {len(tag) - LABEL_CHARACTERS_MAX} "
+            f"characters too long for the tag that each job gets ({tag:.20}...). Choose a shorter "
+            "name.",
+        )
+    if len(job.tags or ()) >= TAGS_MAX:
+        detail = f"Give at most {TAGS_MAX - 1} tags, because each job also gets the tag {tag}."
+        raise refuse("/job/tags", detail)
+    request = _request(job, b"null")
+    request.unique_key = None if job.key is None else "any"
+    require_rules(request, "/job")
+    group_alone(request, services.clock.now_ms(), services.settings)
+    extras_of(request)
+    default = StartedRequest(name="")
+    given = {
+        name: value
+        for name in FIELDS
+        if (value := getattr(job, name)) is not UNSET and value != getattr(default, name)
+    }
+    definition = encode_json(given)
+    _require_readable(definition)
+    return definition
+
+
+def _require_readable(definition: bytes) -> None:
+    """Refuses a job definition that cannot be parsed. The payloads of follow-up jobs are stored
+    unparsed, but clients parse them in every list."""
+    if is_too_deep(definition):
+        raise refuse("/job", f"The job is nested too deeply. {NESTED_MAX} levels are allowed.")
+    try:
+        msgspec.json.decode(definition)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise refuse(
+            "/job",
+            f"The payload of a follow-up job has a value that JSON clients cannot read ({error}). "
+            "Send that value as a string.",
+        ) from None
+
+
+def request_of(
+    definition: bytes, event: str, body: Any, tag: str, headers: Mapping[str, str] | None = None
+) -> JobRequest:
+    """Builds the job request for one event or delivery. `body` is any value that JSON can
+    encode."""
+    job = _decode(definition)
+    payload = {"event": event, "body": body}
+    if headers is not None:
+        payload["headers"] = headers
+    request = _request(job, quoted(encode_json(payload)))
+    request.tags = [*(request.tags or ()), tag]
+    if job.key is not None:
+        known = lenient_json(bytes(body)) if isinstance(body, Raw) else body
+        request.unique_key = _key_of(value_at(known, job.key))
+    return request
+
+
+def report_missing_key(
+    services: Services, source: str, definition: bytes, request: JobRequest
+) -> bool:
+    """Returns whether the body lacks the field that the definition's `key` names, and logs that
+    once in a while for each `source`, such as `rule book`. The job still starts, because a refusal
+    would lose the event for all other receivers."""
+    if request.unique_key is not None or b'"key"' not in definition:
+        return False
+    if (pointer := _decode(definition).key) is None:
+        return False
+    logged, now_ms = services.keyless_logged_ms, services.clock.monotonic_ms()
+    if source not in logged or now_ms - logged[source] >= LOG_AGAIN_MS:
+        if len(logged) >= LOGGED_MAX:
+            logged.clear()
+        logged[source] = now_ms
+        log.warning(
+            "the %s takes its jobs' unique key from the field %r, but received a body in which "
+            "that field is missing or null. Such a job starts without a key, so it is not "
+            "ordered or deduplicated. Correct the sender or the key",
+            source,
+            pointer,
+        )
+    return True
+
+
+def _key_of(value: Any) -> str | None:
+    """Turns a value from the body into a unique key. A missing value gives no key."""
+    if value is None:
+        return None
+    text = value if isinstance(value, str) else encode_json(value).decode()
+    is_short = 0 < len(text) <= KEY_CHARACTERS_MAX
+    return text if is_short else hashlib.sha256(text.encode(errors="replace")).hexdigest()
+
+
+def _request(job: StartedRequest, payload: bytes) -> JobRequest:
+    fields = {name: getattr(job, name) for name in FIELDS if name != "key"}
+    return JobRequest(**{**fields, "payload": Raw(payload)})
+
+
+async def start(
+    services: Services, groups: list[JobGroup], key: RequestKey, keys: Sequence[KeysOrNotes]
+) -> Submitted:
+    """Submits the jobs. A repeat of an accepted request gets the original result, even if the queue
+    has filled up since. If this raises ProblemError, no job was started."""
+    try:
+        return await submit(services, groups, key, keys)
+    except ProblemError as problem:
+        if (answered := await earlier_result_if_full(services, key, problem)) is None:
+            raise
+        return answered
+
+
+def starter(kind: str, name: str, tenant: str) -> Principal:
+    """Returns the principal that submits a rule's or hook's jobs. It may use all queues of its
+    tenant."""
+    prefix = prefix_of(tenant)
+    label = f"{kind} {name.removeprefix(prefix)}"
+    queues = frozenset((f"{prefix}*",)) if prefix else frozenset[str]()
+    return Principal(
+        "", label, "submitter", ROLES["submitter"], queues=queues,
+        beginnings=(prefix,) if prefix else (), tenant=tenant, prefix=prefix, label=label,
+    )  # fmt: skip
+
+
+# -- triggered job storage format ------------------------------------------------------------------
+# The stored form of the job of a rule or hook, and how it is decrypted and shown.
+#
+# The state machine treats the field `job` as opaque bytes. It holds the job's definition as a JSON
+# object, in an envelope if the tenant is encrypted. From feature level 12 on, the object may have
+# the additional field `$options`, with options of the rule or hook itself.
+
+OPTIONS = "$options"
+Row = TypeVar("Row", Hook, Rule)
+
+_fields = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+class Options(Struct, frozen=True, omit_defaults=True):
+    """`deduplicate_by` and `headers` belong to hooks, see `HookRequest`. `keys_per_queue` belongs
+    to a rule that was stored with a key for some queues: the unique keys of its jobs must not match
+    jobs in other queues. `queues` are the queues of that key: the options that tasks declare must
+    not lead the rule's jobs, or their follow-ups, into others."""
+
+    deduplicate_by: DeduplicateBy = "id"
+    headers: bool = False
+    keys_per_queue: bool = False
+    queues: tuple[str, ...] = ()
+
+
+class Stored(NamedTuple):
+    definition: bytes
+    options: Options
+
+
+def stored_form(services: Services, definition: bytes, options: Options, needs: str) -> bytes:
+    """Returns the value of the field `job`. If older members could not read the options, this
+    raises ProblemError with a message that begins with `needs`."""
+    if options != Options():
+        require_level(services.raft.feature_level, ISOLATION, needs)
+        definition = encode_json({**_fields(definition), OPTIONS: options})
+    return literal(definition)
+
+
+def decrypted(services: Services, row: Row) -> Row:
+    """Returns the row with its encrypted fields readable. Raises KeyMissing."""
+    return opened_row(services.data_keys, row, row.tenant)
+
+
+def read_stored(row: Hook | Rule) -> Stored:
+    """Reads the job of a decrypted row. Raises ProblemError if its key no longer exists."""
+    if not row.job.startswith(b"{"):
+        kind = type(row).__name__.lower()
+        raise ProblemError(
+            "conflict",
+            f"The {kind} {row.name!r} was encrypted with a key that has been deleted. Store the "
+            f"{kind} again, or delete it.",
+        )
+    if OPTIONS.encode() not in row.job:
+        return Stored(row.job, Options())
+    fields = _fields(row.job)
+    options = msgspec.json.decode(fields.pop(OPTIONS, b"{}"), type=Options)
+    return Stored(encode_json(fields), options)
+
+
+def shown_job(row: Hook | Rule) -> tuple[dict[str, Any], Options]:
+    """Returns the job and options of a decrypted row, for a response. One bad row must not break a
+    list: earlier releases stored numbers such as 1e999, and a job that cannot be read is shown
+    empty."""
+    try:
+        definition, options = read_stored(row)
+        return lenient_json(definition), options
+    except (ProblemError, ValueError, RecursionError):
+        return {}, Options()

@@ -1,0 +1,339 @@
+"""Receives and installs snapshots from the leader, and reconciles the log with the snapshot at
+start-up.
+
+A snapshot at or below the commit index is acknowledged but not installed (A5). If the log contains
+the snapshot's last entry, the entries after it are kept (Raft 7); otherwise the log is discarded.
+`before_truncate` is not called here, because the state machine never saw the skipped entries.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from cluster.consensus.log.file_system_interface import Open
+from cluster.consensus.log.journal import Journal
+from cluster.consensus.log.recovery import FIX, Recovered
+from cluster.consensus.log.segments import DiskFullError, as_full
+from cluster.consensus.members.current_configuration import Roster
+from cluster.consensus.network.message_format import AppendReply, SnapshotChunk, SnapshotReply
+from cluster.consensus.public_types import (
+    Adopt,
+    ConsensusStartError,
+    FatalError,
+    LoadsInBackground,
+    ReplicatedMachine,
+)
+from cluster.consensus.pysyncobj_patches import now
+from cluster.consensus.replication.follower_appends import Acceptor
+from cluster.consensus.safety_guards import ALL_ON, Guards
+
+from .file import SnapshotFile, SnapshotFileError
+from .store import SnapshotStore
+
+NO_ROOM_S = 5.0  # After running out of space, refuse chunks for this long.
+
+logger = logging.getLogger("quorate.consensus.install")
+
+
+class Installer:
+    """Handles snapshot chunks on a follower and installs the finished snapshot."""
+
+    def __init__(
+        self,
+        acceptor: Acceptor,
+        machine: ReplicatedMachine,
+        receiver: SnapshotReceiver,
+        store: SnapshotStore,
+        roster: Roster,
+    ) -> None:
+        self._roster = roster
+        self._acceptor = acceptor
+        self._machine = machine
+        self._receiver = receiver
+        self._store = store
+        self.run_aside: Callable[[Callable[[], None]], None] = lambda job: job()
+        if isinstance(machine, LoadsInBackground):
+            loads = machine
+            receiver.load = lambda snapshot: loads.load(store.read(snapshot))
+        self._no_room_until = 0.0
+        self._last: tuple[int, int] = (0, 0)  # term and seq of the latest chunk
+        self.on_installed: Callable[[SnapshotFile], None] = lambda snapshot: None
+
+    def on_chunk(self, peer: str, chunk: SnapshotChunk, data: bytes) -> None:
+        """Store a snapshot chunk. Every chunk gets a reply, to show that this node is alive
+        (C4)."""
+        acceptor = self._acceptor
+        self._last = (chunk.term, chunk.seq)
+        if self._is_too_old(chunk.index):
+            self._receiver.abandon()
+            self._acknowledge(peer, acceptor.engine.commit_index)
+            return
+        if acceptor.space.is_out or now() < self._no_room_until:
+            self._receiver.abandon()
+            acceptor.space.report_full(peer)
+            return
+        try:
+            have = self._receiver.on_chunk(peer, chunk, data)
+        except DiskFullError as error:
+            self._no_room_until = now() + NO_ROOM_S
+            acceptor.counters.errors["no_room_for_snapshot"] += 1
+            logger.error("this node's disk has no room for snapshot %d: %s", chunk.index, error)
+            self._receiver.abandon()
+            acceptor.space.report_full(peer)
+            return
+        acceptor.send_queue.send(peer, SnapshotReply(chunk.term, chunk.seq, chunk.index, have))
+
+    def on_arrived(self, peer: str, arrived: VerifiedSnapshot) -> None:
+        """Install a received snapshot. Called on the event loop once its file is verified and
+        durable."""
+        acceptor = self._acceptor
+        engine, journal = acceptor.engine, acceptor.journal
+        snapshot = arrived.snapshot
+        if snapshot is None:
+            acceptor.counters.errors["bad_snapshot"] += 1
+            logger.error(
+                "a snapshot from the leader cannot be used: %s; asking for it again", arrived.why
+            )
+            return
+        if self._is_too_old(snapshot.index):
+            return
+        members = self._store.members(snapshot)
+        if arrived.adopt is not None:
+            self.run_aside(arrived.adopt())
+        else:
+            restore(self._machine, self._store, snapshot)
+        keeps_log = journal.term_at(snapshot.index) == snapshot.term
+        keeps_log = keeps_log and acceptor.guards.on("a5_keep_suffix")
+        if journal.is_blank and members.log_incarnation != self._roster.log_incarnation:
+            # The entry has the same index and term but is of another incarnation.
+            keeps_log = False
+        if not keeps_log:
+            journal.reset(snapshot.index, snapshot.term)
+        engine.applied_index = snapshot.index
+        engine.commit_index = max(engine.commit_index, snapshot.index)
+        self._roster.restored(snapshot.index, members, keep_later=keeps_log)
+        self.on_installed(snapshot)
+        acceptor.counters.snapshots_installed += 1
+        logger.info("installed snapshot %d from %s", snapshot.index, peer)
+        self._acknowledge(peer, snapshot.index)
+
+    def _acknowledge(self, peer: str, index: int) -> None:
+        """Acknowledge `index`, which must be the snapshot's index or already committed here
+        (A5)."""
+        term, seq = self._last
+        if not self._acceptor.guards.on("a5_ack_index"):
+            index = self._acceptor.journal.last_index  # what the library claims
+        if term == self._acceptor.engine.term:
+            self._acceptor.send_queue.send_when_durable(
+                peer, AppendReply(term, seq, index + 1, False, True)
+            )
+
+    def _is_too_old(self, index: int) -> bool:
+        acceptor = self._acceptor
+        return acceptor.guards.on("a5_snapshot_age") and index <= acceptor.engine.commit_index
+
+
+def restore(machine: ReplicatedMachine, store: SnapshotStore, snapshot: SnapshotFile) -> None:
+    """Load a snapshot into the state machine. Raises FatalError if it cannot be read or decoded."""
+    try:
+        machine.restore(store.read(snapshot))
+    except (ValueError, OSError) as error:
+        raise FatalError(f"snapshot {snapshot.path} cannot be restored: {error}") from error
+
+
+async def restore_in_background(
+    machine: ReplicatedMachine,
+    store: SnapshotStore,
+    snapshot: SnapshotFile,
+    offload: Callable[[Callable[[], Adopt]], Awaitable[Adopt]],
+) -> None:
+    """Load a snapshot at start-up, in a thread if possible, so that an embedding program can
+    run."""
+    if not isinstance(machine, LoadsInBackground):
+        restore(machine, store, snapshot)
+        return
+    try:
+        adopt = await offload(lambda: machine.load(store.read(snapshot)))
+    except ValueError as error:
+        raise FatalError(f"snapshot {snapshot.path} cannot be restored: {error}") from error
+    adopt()()
+
+
+def choose_snapshot(
+    store: SnapshotStore, found: Recovered, guards: Guards = ALL_ON
+) -> SnapshotFile | None:
+    """Return the newest intact snapshot that the journal continues, or None if none is needed.
+
+    A damaged snapshot is skipped only if the journal reaches back to an older one. Otherwise this
+    raises ConsensusStartError.
+    """
+    problems: list[str] = []
+    for snapshot in store.all():
+        try:
+            store.validate(snapshot)
+        except (SnapshotFileError, OSError) as error:
+            problems.append(f"snapshot {snapshot.path} is damaged: {error}")
+            continue
+        if problems and found.base_index > snapshot.index:
+            break
+        for problem in problems:
+            logger.error("%s; starting from %s, an older snapshot", problem, snapshot.path)
+        _check_reach(store, found, snapshot.index)
+        return snapshot
+    if not guards.on("b5_refuse_damage"):
+        return None  # what the library does: start with nothing, and vote
+    if problems:
+        raise ConsensusStartError(f"this node cannot start, because {problems[0]}; {FIX}")
+    _check_reach(store, found, 1)
+    return None
+
+
+def align(journal: Journal, snapshot: SnapshotFile | None) -> None:
+    """Make the journal consistent with the snapshot after a crash between their writes (B3)."""
+    if snapshot is None:
+        return
+    if journal.getCurrentTerm() < snapshot.term:
+        # A received snapshot can become durable before its term does. Without this, the next start
+        # would find a log that ends in a later term than the stored one. No vote was sent in that
+        # term.
+        journal.setCurrentTerm(snapshot.term, None)
+    if journal.term_at(snapshot.index) != snapshot.term:
+        journal.reset(snapshot.index, snapshot.term)
+
+
+def _check_reach(store: SnapshotStore, found: Recovered, index: int) -> None:
+    if found.base_index > index:
+        raise ConsensusStartError(
+            f"the journal begins after entry {found.base_index}, but {store.folder} has no "
+            f"snapshot that reaches so far; {FIX}"
+        )
+
+
+# -- receive ---------------------------------------------------------------------------------------
+# Receives a snapshot from the leader into a temporary file, and verifies it.
+#
+# Each chunk is answered with the offset to continue from, so lost, repeated and reordered chunks
+# are harmless. Verification and fsync run in a thread.
+
+INCOMING = "incoming.tmp"
+RESERVE_BYTES = 1 << 20  # Only the journal may use the last of the disk's space.
+
+
+@dataclass(frozen=True)
+class VerifiedSnapshot:
+    """The result of verifying a complete file."""
+
+    snapshot: SnapshotFile | None
+    why: str = ""
+    adopt: Adopt | None = None  # Installs the state, if it was loaded in the thread.
+
+
+class SnapshotReceiver:
+    """Assembles snapshot chunks into a file. `verify(job, done)` runs `job()` in a thread and calls
+    `done(result)` on the event loop."""
+
+    def __init__(
+        self,
+        store: SnapshotStore,
+        verify: Callable[
+            [Callable[[], VerifiedSnapshot], Callable[[VerifiedSnapshot], None]], None
+        ],
+        on_arrived: Callable[[str, VerifiedSnapshot], None],
+        guards: Guards = ALL_ON,
+    ) -> None:
+        self._verifies_first = guards.on("a5_verify_first")
+        self._checks_place = guards.on("b13_chunk_place")
+        self._store = store
+        self._storage = store.storage
+        self._path = store.folder / INCOMING
+        self._verify = verify
+        self._on_arrived = on_arrived
+        self.load: Callable[[SnapshotFile], Adopt] | None = None
+        self._descriptor = -1
+        self._key = (0, 0, 0)  # index, term, size
+        self._have = 0
+        self._is_verifying = False
+
+    @property
+    def is_receiving(self) -> bool:
+        """A snapshot is on its way, or being verified and loaded."""
+        return self._is_verifying or self._descriptor >= 0
+
+    def on_chunk(self, peer: str, chunk: SnapshotChunk, data: bytes) -> int:
+        """Store a chunk if it is the next one, and return the number of bytes received so far."""
+        key = (chunk.index, chunk.index_term, chunk.size)
+        if self._is_verifying:
+            return self._have if key == self._key else 0
+        if key != self._key or self._descriptor < 0:
+            self._begin(key)
+        fits = chunk.offset == self._have or not self._checks_place
+        if data and fits and self._have + len(data) <= chunk.size:
+            self._write(data)
+        if self._have == chunk.size:
+            self._finish(peer)
+        return self._have
+
+    def abandon(self) -> None:
+        """Drops an unfinished transfer, for example because the log caught up by itself."""
+        if not self._is_verifying:
+            self._close()
+            self._storage.remove(self._path)
+
+    def _begin(self, key: tuple[int, int, int]) -> None:
+        self._close()
+        free = self._store.free_bytes(key[2] + RESERVE_BYTES)
+        if free < key[2] + RESERVE_BYTES:
+            raise DiskFullError(
+                f"the snapshot does not fit on the disk: it has {key[2]} bytes, {free} are free"
+            )
+        self._descriptor = self._storage.open(self._path, Open.REPLACE)
+        self._key = key
+
+    def _write(self, data: bytes) -> None:
+        try:
+            self._storage.write_at(self._descriptor, [data], self._have)
+        except OSError as error:
+            raise as_full(error) from error
+        self._have += len(data)
+
+    def _finish(self, peer: str) -> None:
+        index, term, _ = self._key
+        self._is_verifying = True
+        store, path, verifies_first = self._store, self._path, self._verifies_first
+
+        def job() -> VerifiedSnapshot:
+            try:
+                store.sync(path)
+                if verifies_first:
+                    store.validate_as(path, index, term)
+                snapshot = store.publish(path, index, term)
+                if store.past is not None:
+                    store.past.break_off(index)
+                return self._loaded(snapshot)
+            except (SnapshotFileError, OSError) as error:
+                return VerifiedSnapshot(None, f"snapshot {index} from {peer}: {error}")
+
+        def done(arrived: VerifiedSnapshot) -> None:
+            self._is_verifying = False
+            self._close()
+            self._on_arrived(peer, arrived)
+
+        self._verify(job, done)
+
+    def _loaded(self, snapshot: SnapshotFile) -> VerifiedSnapshot:
+        if self.load is None:
+            return VerifiedSnapshot(snapshot)
+        try:
+            return VerifiedSnapshot(snapshot, adopt=self.load(snapshot))
+        except (ValueError, OSError):
+            # The installer retries on the event loop and reports the error.
+            return VerifiedSnapshot(snapshot)
+
+    def _close(self) -> None:
+        if self._descriptor >= 0:
+            self._storage.close(self._descriptor)
+        self._descriptor = -1
+        self._key = (0, 0, 0)
+        self._have = 0

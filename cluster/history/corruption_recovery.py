@@ -1,0 +1,129 @@
+"""Recovers at run time from an unreadable history file, or from a single corrupt chunk in it.
+
+All connections are closed first, because SQLite uses the file's name when it closes one. A broken
+file is renamed and replaced. The log entries whose rows were lost become a gap that peers fill.
+"""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from cluster.consensus.log.file_system_interface import FILES, write_file
+from cluster.history.record_types import HistoryDamagedError, HistoryError
+from cluster.history.schema import check, failure, set_aside, transaction
+from cluster.history.sqlite_store import Store, WriteProgress
+from cluster.history.transfer import gaps
+from cluster.history.transfer.gaps import Gap
+
+BROKEN_FILE_ERRORS = (
+    "disk I/O error",
+    "closed database",
+)  # a failed recovery leaves the database closed
+
+log = logging.getLogger("quorate.history")
+
+
+def is_broken(error: HistoryError) -> bool:
+    """Returns whether the error concerns the whole file, as opposed to one chunk, a full disk or
+    permissions."""
+    if isinstance(error, HistoryDamagedError):
+        return not error.chunk_id
+    return any(text in str(error.__cause__) for text in BROKEN_FILE_ERRORS)
+
+
+def renew(
+    path: Path, readers: Sequence[Store], writer: Store, known_to: Callable[[], int], now_ms: int
+) -> WriteProgress:
+    """Reopens all connections on a readable file and returns that file's progress. `known_to`
+    returns the last log entry whose rows may have been written. Raises HistoryError."""
+    stores = (*readers, writer)  # lock order: readers before the writer
+    with ExitStack() as held:
+        for store in stores:
+            held.enter_context(store.lock)
+        for store in stores:
+            store.close()
+        try:
+            writer.open_again()
+            check(writer.db, path)
+        except HistoryError as error:
+            writer.close()
+            aside = set_aside(path, now_ms)
+            log.error(
+                "%s; it is set aside as %s, and this node starts a new history file",
+                error,
+                aside.name,
+            )
+            writer.open_again()
+        _note_lost(writer, known_to(), now_ms)
+        for store in readers:
+            store.open_again()
+        return writer.standing()
+
+
+def _note_lost(writer: Store, last: int, now_ms: int) -> None:
+    standing = writer.standing()
+    first = standing.complete_to + 1
+    if last >= first:
+        log.error(
+            "the history is missing the jobs that finished in log entries %d to %d; this node "
+            "will fetch them from its peers",
+            first,
+            last,
+        )
+        with transaction(writer.db):
+            gaps.add(writer.db, [Gap(first, 0, last, now_ms)])
+
+
+# -- corrupt chunk quarantine ----------------------------------------------------------------------
+# Quarantines a corrupt chunk that is found while the node runs.
+#
+# The chunk is moved out of the database, and its log entries become a gap that peers fill. Other
+# chunks may hold rows of the same entries. That is harmless, because fetched rows are
+# deduplicated.
+
+
+def take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
+    """Moves a damaged chunk to a separate file and records a gap. Raises HistoryError."""
+    try:
+        with transaction(db):
+            _take_out(db, path, chunk_id)
+    except (OSError, sqlite3.Error) as error:
+        raise failure(path, "repaired", error) from error
+
+
+def _take_out(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
+    found = db.execute(
+        "SELECT first_index, last_index, finished_ms, rows FROM chunk WHERE id = ?", (chunk_id,)
+    ).fetchone()
+    if found is None:
+        return  # the chunk is already gone
+    first, last, finished_ms, blob = found
+    aside = path.with_name(f"{path.name}.damaged-chunk-{chunk_id}")
+    write_file(FILES, aside, blob)  # sync the copy before deleting the chunk
+    gaps.add(db, [Gap(first, 0, last, finished_ms)])
+    db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,))
+    log.error(
+        "the job history %s: chunk %d is damaged and set aside as %s; the jobs that finished in "
+        "log entries %d to %d are missing until they are fetched from a peer",
+        path, chunk_id, aside.name, first, last,
+    )  # fmt: skip
+
+
+class DamageLog:
+    """Logs damage that cannot be repaired, without repeating the same message."""
+
+    def __init__(self) -> None:
+        self._last_message = ""
+
+    def log(self, error: HistoryError) -> None:
+        if self._last_message != str(error):
+            self._last_message = str(error)
+            log.error(
+                "%s: stop the node, move history.sqlite* out of its data folder, and start the "
+                "node. It then fetches the finished jobs from the other nodes, if there are any",
+                error,
+            )

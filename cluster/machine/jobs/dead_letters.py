@@ -1,0 +1,498 @@
+"""The table of dead letters (jobs that failed for good), and the commands to retry and purge them.
+A dead letter keeps its id and side data. A job is never both live and a dead letter.
+
+`views.dead_jobs` presents them as ordinary failed jobs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+from sortedcontainers import SortedDict
+
+from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.snapshot_record_splitting import lists_by_weight
+from cluster.machine.base.yielding_generators import in_steps
+from cluster.machine.command_results import PerJob, Rejected, Result
+from cluster.machine.durable.steps_kept_on_retry import REFUSE, repeat, why_not_retryable
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.limit_key_table import ask_release
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    can_hold_again,
+    hold_again,
+    leave_cache,
+)
+from cluster.machine.jobs.links import notify_dependents_of_job_end
+from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
+from cluster.machine.jobs.storage.snapshot_columns import (
+    JobColumns,
+    at,
+    columns_for_many,
+    job_columns,
+    job_extra,
+    job_rows,
+    repeated,
+    spread,
+    weight,
+)
+from cluster.machine.mailboxes.table import retire as retire_mailbox
+from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
+from cluster.machine.time.correct_one_timestamp import is_named, set_extra_back
+from cluster.machine.time.replicated_timers import DUE, EXPIRE
+from cluster.schedule_timing_types import Count, Id, Ms
+
+if TYPE_CHECKING:
+    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.effects import Effects
+    from cluster.machine.state import State
+    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.views import JobFilter
+
+
+LETTERS_AT_ONCE = 500
+REPLAY = lifecycle.transitions("replay")
+REPLAY_LATER = lifecycle.transitions("replay_later")
+
+
+class DeadJob(Struct, gc=False):
+    """A dead letter: the job's final row and its last error."""
+
+    job: Job
+    finished_ms: int
+    error_type: str
+    error_message: str
+    log: str = ""
+
+
+class DeadColumns(Struct, array_like=True, gc=False):
+    """A group of dead letters in a snapshot. It includes their specs, because the table of specs
+    covers only live jobs."""
+
+    specs: list[JobSpec]
+    jobs: JobColumns
+    finished_ms: list[int]
+    error_types: list[str]
+    error_messages: list[str]
+    logs: list[str]
+
+
+class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
+    """Replay dead letters with a fresh allowance of retries. `run_at_ms` 0 means now. `keeps` is
+    how many of a durable function's first step records to keep; without it a new payload discards
+    all of them. `release` is the release that the worker must have ("": any, None: unchanged)."""
+
+    job_ids: list[int]
+    run_at_ms: Ms = 0
+    changes: JobChanges = JobChanges()
+    keeps: Count | None = None
+    release: str | None = None
+    undo_id: Id = 0
+
+
+class RetryFunctions(RetryJobs, array_like=True, frozen=True, gc=False, tag=246):
+    """A `RetryJobs` that also says how to treat a failed step after which other steps ran. For the
+    values see `durable/steps_kept_on_retry.py`."""
+
+    failed_steps: Count = REFUSE
+
+
+def failed_steps_of(command: RetryJobs) -> int:
+    return command.failed_steps if isinstance(command, RetryFunctions) else REFUSE
+
+
+class PurgeDead(Struct, array_like=True, frozen=True, gc=False, tag=8):
+    job_ids: list[int]
+    undo_id: Id = 0
+
+
+class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
+    """The table of dead letters, sorted by job id."""
+
+    section = "dead"
+    record = DeadColumns
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_queue: dict[str, dict[int, None]] = {}  # job ids in order of failure
+        self._by_key: dict[str, set[int]] = {}  # job ids by unique key
+        self.changes = 0  # counted by this replica alone, to invalidate its caches
+
+    def add(self, letter: DeadJob) -> None:
+        self.changes += 1
+        self[letter.job.id] = letter
+        self._queue(letter)
+
+    def _queue(self, letter: DeadJob) -> None:
+        job = letter.job
+        self.by_queue.setdefault(job.kind.spec.queue, {})[job.id] = None
+        if job.extra is not None and job.extra.unique_key:
+            self._by_key.setdefault(job.extra.unique_key, set()).add(job.id)
+
+    def last_of_key(self, key: str, before: int) -> int:
+        """Return the newest dead letter with this unique key and an id below `before`, or 0."""
+        return max((i for i in self._by_key.get(key, ()) if i < before), default=0)
+
+    def drop(self, job_id: int) -> DeadJob | None:
+        """Remove and return a dead letter, or return None if there is none with this id."""
+        letter: DeadJob | None = self.pop(job_id, None)
+        if letter is not None:
+            self.changes += 1
+            name = letter.job.kind.spec.queue
+            queue = self.by_queue[name]
+            del queue[job_id]
+            if not queue:
+                del self.by_queue[name]
+            extra = letter.job.extra
+            if extra is not None and extra.unique_key:
+                of_key = self._by_key[extra.unique_key]
+                of_key.remove(job_id)
+                if not of_key:
+                    del self._by_key[extra.unique_key]
+        return letter
+
+    def records(self) -> Iterator[DeadColumns]:
+        return map(columns_of, lists_by_weight(self.values(), letter_weight))
+
+    def load(self, columns: DeadColumns) -> None:
+        self.update(zip(columns.jobs.ids, letters_in(columns), strict=True))
+
+    def loaded(self) -> None:
+        """Rebuild the indexes after loading a snapshot, in order of failure instead of by id."""
+        for letter in sorted(self.values(), key=lambda letter: letter.finished_ms):
+            self._queue(letter)
+
+    def set_back(self, shift: Shift) -> None:
+        self.changes += 1
+        for job_id, letter in self.items():
+            if letter.finished_ms > shift.to_ms:
+                self[job_id] = set_letter_back(letter, shift)
+
+    def check(self) -> None:
+        for job_id, letter in self.items():
+            job = letter.job
+            assert job.id == job_id, f"dead letter {job_id}: wrong id"
+            assert job.state == lifecycle.FAILED, f"job {job_id}: a dead letter in another state"
+            assert job.timer is None, f"job {job_id}: dead with a timer"
+            queue = job.kind.spec.queue
+            assert job_id in self.by_queue[queue], f"dead letter {job_id}: not in {queue}"
+        assert sum(map(len, self.by_queue.values())) == len(self), "the queue index is wrong"
+        assert all(self.by_queue.values()), "a queue without dead letters is kept"
+
+
+def letter_weight(letters: Sequence[DeadJob]) -> int:
+    texts = sum(len(letter.log) + len(letter.error_message) for letter in letters)
+    return texts + weight([letter.job for letter in letters])
+
+
+def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
+    """Decode dead letters from a snapshot. They get private queue rows, because they count in no
+    queue."""
+    queues: dict[str, QueueRow] = {}
+    kinds = [
+        SpecRow(spec, queues.setdefault(spec.queue, QueueRow(spec.queue)), (spec.queue, spec.name))
+        for spec in columns.specs
+    ]
+    count = len(columns.jobs.ids)
+    rows = job_rows(columns.jobs, [at(kinds, n) for n in spread(columns.jobs.specs, count)])
+    for position, extra in zip(columns.jobs.extra_at, columns.jobs.extras, strict=True):
+        at(rows, position).extra = job_extra(extra)
+    return map(
+        DeadJob, rows, columns.finished_ms, columns.error_types, columns.error_messages,
+        columns.logs,
+    )  # fmt: skip
+
+
+def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
+    """Encode dead letters as columns for a snapshot."""
+    jobs = [letter.job for letter in letters]
+    kinds = {id(job.kind): job.kind.spec for job in jobs}  # hashing a spec is slow
+    specs = {spec: n for n, spec in enumerate(dict.fromkeys(kinds.values()))}
+    places = {kind: specs[spec] for kind, spec in kinds.items()}
+    return DeadColumns(
+        list(specs),
+        job_columns(jobs, [places[id(job.kind)] for job in jobs]),
+        [letter.finished_ms for letter in letters],
+        [letter.error_type for letter in letters],
+        [letter.error_message for letter in letters],
+        [letter.log for letter in letters],
+    )
+
+
+def for_many(
+    some: DeadColumns, times: list[int], ids: list[int], payloads: list[bytes]
+) -> DeadColumns:
+    """Expand columns to many jobs: entry i of `some` is repeated `times[i]` times."""
+    jobs = columns_for_many(some.jobs, times, ids, payloads)
+    ends = (some.finished_ms, some.error_types, some.error_messages, some.logs)
+    return DeadColumns(some.specs, jobs, *(repeated(column, times) for column in ends))
+
+
+def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
+    """Return a copy with corrected timestamps. The history may still be reading the original
+    row."""
+    job = new_row(letter.job)
+    job.created_ms, job.started_ms = shift.past(job.created_ms), shift.past(job.started_ms)
+    job.run_at_ms = shift.past(job.run_at_ms)
+    if job.extra is not None:
+        extra = job.extra = replace(job.extra)
+        set_extra_back(extra, letter.job.created_ms, letter.job.created_ms, shift)
+    return replace(letter, job=job, finished_ms=shift.past(letter.finished_ms))
+
+
+@reduces(RetryFunctions)
+def retry_functions(state: State, command: RetryFunctions, effects: Effects) -> Steps[Result]:
+    return (yield from in_steps(retry_jobs(state, command, effects)))
+
+
+@reduces(RetryJobs)
+def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Steps[Result]:
+    codes, undo_log = list[int](), state.tables.undo_log
+    undo_log.writes_to = command.undo_id
+    for start in range(0, len(command.job_ids), LETTERS_AT_ONCE):
+        if start:
+            yield
+        some = command.job_ids[start : start + LETTERS_AT_ONCE]
+        before_image = undo_log.before_replay(state, some) if command.undo_id else None
+        codes += [_retry_one(state, job_id, command, effects) for job_id in some]
+        if before_image is not None:
+            undo_log.keep_replayed(state, before_image)
+    return PerJob(codes)
+
+
+def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) -> int:
+    dead = state.tables.dead.get(job_id)
+    if dead is None:
+        return int(_why_not_dead(state, job_id))
+    refused = replay_refusal(state, dead, command)
+    if refused is None:
+        revive(state, dead, command, effects)
+    return int(refused or 0)
+
+
+def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
+    """Return the reason why a dead letter cannot be retried, or None if it can."""
+    job_id, extra = dead.job.id, dead.job.extra
+    if state.tables.watched and notify_dependents_of_job_end.must_stay_dead(state, job_id):
+        return Rejected.UNDONE
+    if extra is not None and not can_hold_again(state, extra, job_id):
+        return Rejected.CONFLICT
+    if state.tables.callers.stopping_of(job_id):
+        return Rejected.CALLS_STOPPING
+    if command.keeps is None and command.changes.payload is None:
+        return why_not_retryable(state, job_id, failed_steps_of(command))
+    return None
+
+
+def _why_not_dead(state: State, job_id: int) -> Rejected:
+    if 0 < job_id < state.next_job_id:
+        return Rejected.NOT_DEAD
+    return Rejected.UNKNOWN_JOB
+
+
+def revive(
+    state: State,
+    dead: DeadJob,
+    command: RetryJobs,
+    effects: Effects,
+    spec: JobSpec | None = None,
+    unique_key: str = "",
+) -> None:
+    """Turn a dead letter into a live job, optionally with another spec. Its attempt number keeps
+    counting, and its failure count is reset."""
+    job, tables = new_row(dead.job), state.tables
+    tables.dead.drop(job.id)
+    state.totals.revived += 1
+    effects.has_replays = True
+    tables.spending.pop(job.id, None)
+    kind = tables.intern(spec or changed_spec(job.kind.spec, command.changes))
+    kind.jobs += 1
+    job.kind = kind
+    if command.changes.payload is not None:
+        job.payload = command.changes.payload
+    forgets = command.changes.payload is not None
+    repeat(state, job.id, command.keeps, forgets=forgets, failed_steps=failed_steps_of(command))
+    if command.release is not None:
+        ask_release(tables.job_keys, job.id, command.release)
+    job.failures = 0
+    job.worker_id = 0
+    job.started_ms = 0
+    if job.extra is not None:
+        expires_at_ms = _new_expiry(state, job, max(command.run_at_ms, state.now_ms))
+        job.extra = _extra_without_limits(job.extra)
+        job.extra.unique_key = unique_key or job.extra.unique_key
+        if command.changes.payload is not None:
+            leave_cache(state, job.extra, job.id)
+        if expires_at_ms:
+            job.extra.expires_at_ms = expires_at_ms
+            job.extra.expire_timer = state.timers.add(expires_at_ms, EXPIRE, [job.id])
+        if job.extra.unique_key:
+            hold_again(state, job.extra.unique_key, job.id)
+        if job.extra.schedule_id:
+            tables.add_run(job.extra.schedule_id, job.id)
+    tables.jobs.add_restored(job)
+    key = job.extra.unique_key if job.extra is not None and state.level >= RELAYS else ""
+    stopping = tables.stopping.last_of_key(key, state.next_job_id) if key else 0
+    if tables.dependents.wait_again(job.id, command.run_at_ms, stopping):
+        job.state = REPLAY_LATER[job.state]
+        job.run_at_ms = lifecycle.FOR_JOBS_MS
+        job.timer = state.timers.add(job.run_at_ms, DUE, [job.id])
+    elif command.run_at_ms > state.now_ms:
+        job.state = REPLAY_LATER[job.state]
+        job.run_at_ms = command.run_at_ms
+        job.timer = state.timers.add(command.run_at_ms, DUE, [job.id])
+    else:
+        job.state = REPLAY[job.state]
+        job.run_at_ms = state.now_ms
+        effects.jobs_ready.append(job)
+    tables.count(job, job.state, +1)
+    if tables.watched:
+        notify_dependents_of_job_end.revived(state, job.id)
+
+
+def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:
+    """Retry a dead letter that has a step journal, because a new job would repeat those steps.
+    Returns False if there is no such dead letter or its unique key is taken."""
+    dead = state.tables.dead.get(job_id)
+    if dead is None or job_id not in state.tables.functions.by_job:
+        return False
+    extra = dead.job.extra
+    if extra is not None and not can_hold_again(state, extra, job_id):
+        return False
+    revive(state, dead, RetryJobs([job_id]), effects)
+    return True
+
+
+def _new_expiry(state: State, job: Job, run_at_ms: int) -> int:
+    """Return the expiry time of a replayed job, or 0 for none. An expiry that has passed is
+    dropped. An absolute one that is still ahead stays, and a relative one starts again."""
+    expires_at_ms = job.extra.expires_at_ms if job.extra is not None else 0
+    if not state.has_holds or expires_at_ms <= run_at_ms:
+        return 0
+    return expires_at_ms if is_named(expires_at_ms) else run_at_ms + expires_at_ms - job.run_at_ms
+
+
+def _extra_without_limits(extra: JobExtra) -> JobExtra:
+    """Return a copy of the job's extra fields without time limits, which a manual retry
+    overrides."""
+    return replace(
+        extra,
+        expires_at_ms=0,
+        deadline_ms=0,
+        stop_by_ms=0,
+        attempts=list(extra.attempts) if extra.attempts is not None else None,
+        expire_timer=None,
+        deadline_timer=None,
+        stop_timer=None,
+    )
+
+
+def forget_dead(state: State, job_id: int) -> DeadJob | None:
+    """Delete a dead letter with all its side data and return it, or return None if there is
+    none."""
+    tables = state.tables
+    gone = tables.dead.drop(job_id)
+    if gone is not None:
+        tables.job_keys.drop(job_id)
+        tables.job_notes.take(job_id)
+        tables.spending.pop(job_id, None)
+        tables.checkpoints.drop(job_id)
+        tables.functions.drop(job_id)
+        tables.callers.let_go(job_id)
+        retire_mailbox(state, job_id)
+        tables.turns.forget(job_id)
+    return gone
+
+
+@reduces(PurgeDead)
+def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Result]:
+    codes, undo_log = list[int](), state.tables.undo_log
+    undo_log.writes_to = command.undo_id
+    for job_id in command.job_ids:
+        if len(codes) % LETTERS_AT_ONCE == 0:
+            if codes:
+                yield
+            if command.undo_id:
+                some = command.job_ids[len(codes) : len(codes) + LETTERS_AT_ONCE]
+                yield from undo_log.keep(state, "purged", undo_log.letters(state, some))
+        gone = forget_dead(state, job_id)
+        codes.append(0 if gone is not None else int(_why_not_dead(state, job_id)))
+        if gone is not None and state.tables.watched:
+            notify_dependents_of_job_end.purged(state, job_id, gone.job.payload)
+    return PerJob(codes)
+
+
+# -- listing ---------------------------------------------------------------------------------------
+# Lists the dead letters that match a filter, newest first.
+#
+# There may be a million, of which a tenant owns a hundred. A filter on queues uses the index by
+# queue, unless it covers a large part of the table. The filter is evaluated once per spec.
+
+PORTION = 500
+INDEX_SELECTIVITY_MIN = 8  # use the queue index if it selects at most one in 8 dead letters
+KINDS_KEPT = 1_000
+
+
+class Failure(Struct, frozen=True, gc=False):
+    """The few fields of a dead letter that are needed to group failures."""
+
+    id: int
+    spec: JobSpec
+    error_type: str
+    error_message: str
+    finished_ms: int
+
+
+def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[list[Failure]]:
+    """Yield the matching dead letters with ids below `before_id` (0: no bound), newest first, in
+    chunks that may be empty. The caller may yield to the event loop between chunks."""
+    # keeps the spec row alive, so its id() is not reused
+    matches: dict[int, tuple[SpecRow, bool]] = {}
+    for ids in _portions(state, wanted, before_id):
+        dead, found = state.tables.dead, list[Failure]()
+        for letter in filter(None, map(dead.get, ids)):
+            kind = letter.job.kind
+            known = matches.get(id(kind))
+            if known is None:
+                if len(matches) >= KINDS_KEPT:
+                    matches.clear()
+                known = matches[id(kind)] = kind, wanted.wants(kind.spec)
+            if known[1]:
+                found.append(
+                    Failure(
+                        letter.job.id, kind.spec, letter.error_type, letter.error_message,
+                        letter.finished_ms,
+                    )
+                )  # fmt: skip
+        yield found
+
+
+def _portions(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[int]]:
+    """Yield chunks of candidate ids in descending order. They include every match."""
+    dead = state.tables.dead
+    if wanted.notes is not None:
+        yield from state.tables.job_notes.fitting(wanted.notes, before_id or state.next_job_id)
+        return
+    if wanted.queue or wanted.queues is not None:
+        queues = [ids for name, ids in dead.by_queue.items() if wanted.is_of(name)]
+        if sum(map(len, queues)) * INDEX_SELECTIVITY_MIN <= len(dead):
+            ids = sorted([i for each in queues for i in each if i < before_id or not before_id])
+            for end in range(len(ids), 0, -PORTION):
+                yield ids[max(end - PORTION, 0) : end][::-1]
+            return
+    while ids := _next(state, before_id):
+        yield ids
+        before_id = ids[-1]
+
+
+def _next(state: State, before_id: int) -> list[int]:
+    """Return the next chunk of ids from the current table, which may have changed or been
+    replaced."""
+    newest = state.tables.dead.irange(
+        maximum=before_id or None, inclusive=(True, False), reverse=True
+    )
+    return list(islice(newest, PORTION))

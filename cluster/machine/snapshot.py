@@ -1,0 +1,419 @@
+"""Serialises the state to a snapshot (`dump`) and rebuilds it (`load`).
+
+`dump` runs in a forked child and only reads. Rows keep their order, and counts and timers are
+rebuilt from the rows, so a restored replica behaves like one that replayed the log.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, cast
+
+import msgspec
+from msgspec import Struct
+
+from cluster.machine.base.reducer_registry import RecordTable, Table
+from cluster.machine.base.snapshot_record_splitting import lists, lists_by_weight
+from cluster.machine.durable.step_journal import encode_with_values
+from cluster.machine.durable.table import Functions
+from cluster.machine.feature_level_support import (
+    BASE_LEVEL,
+    HIGHEST_LEVEL,
+    ISOLATION,
+    REPAIRS,
+    refusal,
+)
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    REQUEST,
+    UNIQUE,
+    KeyRecord,
+    UniqueRecord,
+)
+from cluster.machine.jobs.storage.snapshot import JobLoader, job_sections
+from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
+from cluster.machine.schedules.snapshot_format import ScheduleEntry, schedule_entry, schedule_row
+from cluster.machine.schedules.snapshot_format import weight as schedules_weight
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.machine.tables import QueueRow, SpecRow, Tables, Totals
+from cluster.machine.time.forward_jump_records import Leap
+from cluster.machine.time.replicated_timers import (
+    BACKFILL,
+    SCHEDULE,
+)
+
+# -- format ----------------------------------------------------------------------------------------
+# The snapshot format: length-prefixed MessagePack records of the form `[section, body]`.
+#
+# Fields are appended with defaults and never reordered. Standalone tables define their own record
+# types.
+
+FORMAT = 1
+_TABLES = Tables().standalone
+PACKED = {section for section, table in _TABLES.items() if isinstance(table, RecordTable)}
+STANDALONE: dict[str, Any] = {
+    section: table.record if isinstance(table, RecordTable) else list[table.row]  # type: ignore[name-defined]
+    for section, table in _TABLES.items()
+}
+_FIRST = (
+    "header", "queues", "specs", *JOB_SECTIONS, "dead", "workers", "calendars", "schedules",
+    "requests", "uniques",
+)  # fmt: skip
+SECTIONS = (*_FIRST, *(section for section in STANDALONE if section not in _FIRST), "end")
+
+
+class Header(Struct, array_like=True, gc=False):
+    format: int
+    now_ms: int
+    epoch: int
+    digest: int
+    next_job_id: int
+    next_worker_id: int
+    next_schedule_id: int
+    totals: Totals
+    releases: str = ""
+    missed: dict[str, int] = {}
+    level: int = BASE_LEVEL
+    awaits_life: bool = False
+    counts_from: int = 0
+    first_own_id: int = 0
+    setbacks: int = 0
+    leaps: tuple[Leap, ...] = ()
+    version_gone: int = 0
+    # Written from level ISOLATION on:
+    attempts_from: int = 0  # 0: the same as `counts_from`
+    tokens_from: int = 0
+    next_token: int = 0
+
+
+HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
+
+
+class RequestEntry(Struct, array_like=True, gc=False):
+    key: str
+    fingerprint: int
+    first: int
+    count: int
+    ids: list[int] | None
+    expires_ms: int
+
+
+class UniqueEntry(Struct, array_like=True, gc=False):
+    key: str
+    job_id: int
+    expires_ms: int
+    end: int = 0  # from level HOLDS on
+    results: tuple[tuple[str, int], ...] = ()
+
+
+BODIES: dict[str, type] = {
+    "header": Header,
+    "queues": list[str],
+    "specs": list[JobSpec],
+    **JOB_SECTIONS,
+    "schedules": list[ScheduleEntry],
+    "requests": list[RequestEntry],
+    "uniques": list[UniqueEntry],
+    **STANDALONE,
+    "end": int,
+}
+
+
+# -- writing and reading ---------------------------------------------------------------------------
+
+RECORD_BYTES_MAX = 1 << 30
+_LENGTH = struct.Struct("<I")
+_envelope = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
+_bodies: dict[str, msgspec.msgpack.Decoder[Any]] = {
+    section: msgspec.msgpack.Decoder(BODIES[section]) for section in SECTIONS
+}
+
+
+def dump(state: State) -> Iterator[bytes]:
+    """Yield the encoded state, one record at a time."""
+    sections = _sections_of(state)
+    for section, table in state.tables.standalone.items():
+        if not len(table):
+            continue
+        if section in PACKED:  # faster than checking the table's type
+            sections[section] = cast(RecordTable, table).records()
+        else:
+            sections[section] = lists(cast(Table, table).rows())
+    for section in SECTIONS:
+        for record in sections.get(section, ()):
+            yield _record(section, record)
+
+
+def _sections_of(state: State) -> dict[str, Iterable[object]]:
+    """Return the records of the sections that are not standalone tables."""
+    tables = state.tables
+    specs = {id(row): position for position, row in enumerate(tables.specs.values())}
+    return {
+        "header": [_header(state)],
+        "queues": lists(tables.queues),
+        "specs": lists(row.spec for row in tables.specs.values()),
+        **job_sections(tables.jobs, specs),
+        "schedules": (
+            [schedule_entry(row, row.id in state.astray) for row in schedules]
+            for schedules in lists_by_weight(tables.schedules.values(), schedules_weight)
+        ),
+        "requests": lists(
+            RequestEntry(k, r.fingerprint, r.first, r.count, r.ids, r.expires_ms)
+            for k, r in tables.requests.items()
+        ),
+        "uniques": lists(
+            UniqueEntry(k, u.job_id, u.expires_ms, u.end, u.results)
+            for k, u in tables.uniques.items()
+        ),
+        "end": [FORMAT],
+    }
+
+
+def _record(section: str, body: object) -> bytes:
+    encoded = encode_with_values((section, body))
+    return _LENGTH.pack(len(encoded)) + encoded
+
+
+def _header(state: State) -> tuple[object, ...]:
+    header = Header(
+        FORMAT, state.now_ms, state.epoch, state.digest, state.next_job_id,
+        state.next_worker_id, state.next_schedule_id, state.totals, state.releases, state.missed,
+        state.level, state.awaits_life, state.counts_from, state.first_own_id, state.setbacks,
+        state.leaps, state.version_gone, state.attempts_from, state.tokens_from, state.next_token,
+    )  # fmt: skip
+    fields = msgspec.structs.astuple(header)
+    return fields if state.level >= ISOLATION else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
+
+
+def load(
+    chunks: Iterable[bytes],
+    highest_level: int = HIGHEST_LEVEL,
+    spill: Callable[[Functions], None] | None = None,
+) -> State:
+    """Rebuild a state from a snapshot. Raises ValueError if a section is malformed or the feature
+    level is too high. `spill` may move the step results that were loaded so far out of memory."""
+    loader = Loader(highest_level)
+    for section, body in _sections(chunks):
+        try:
+            loader.take(section, body)
+        except (ValueError, TypeError, KeyError, IndexError, OverflowError) as error:
+            raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error
+        if spill is not None and section == Functions.section:
+            spill(loader.functions)
+    return loader.finish()
+
+
+def changed(chunks: Iterable[bytes], change: Callable[[Any, str], Any]) -> Iterator[bytes]:
+    """Yield the snapshot with each record replaced by `change(record, section)`. Raises
+    ValueError."""
+    for section, body in _sections(chunks):
+        yield _record(section, change(body, section))
+
+
+def digest_in(chunks: Iterable[bytes]) -> int:
+    """Return the digest of the state that `load` would rebuild. Raises ValueError."""
+    return header_in(chunks).digest
+
+
+def header_in(chunks: Iterable[bytes]) -> Header:
+    """Decode only the snapshot's header. Raises ValueError."""
+    for section, body in _sections(chunks):
+        if section == "header":
+            header: Header = body
+            return header
+        break
+    raise ValueError("snapshot does not begin with its header")
+
+
+def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
+    for record in _complete_records(chunks):
+        section = "?"
+        try:
+            section, raw = _envelope.decode(record)
+            decoder = _bodies.get(section)
+            if decoder is None:
+                raise ValueError(
+                    "the snapshot has an unknown section, probably written by a newer release"
+                )
+            body = decoder.decode(raw)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error
+        yield section, body
+
+
+def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Reassemble length-prefixed records from chunks of any size."""
+    buffer = bytearray()
+    for chunk in chunks:
+        buffer += chunk
+        start = 0
+        while len(buffer) - start >= _LENGTH.size:
+            (length,) = _LENGTH.unpack_from(buffer, start)
+            if length > RECORD_BYTES_MAX:
+                raise ValueError("snapshot record is longer than any that is written")
+            body, end = start + _LENGTH.size, start + _LENGTH.size + length
+            if len(buffer) < end:
+                break
+            yield bytes(memoryview(buffer)[body:end])
+            start = end
+        del buffer[:start]
+    if buffer:
+        raise ValueError("snapshot ends inside a record")
+
+
+# -- loader ----------------------------------------------------------------------------------------
+# Builds a new state from a snapshot, section by section.
+#
+# Timers are created last, when all rows exist. The loader refuses any inconsistency, because a
+# replica that diverges is worse than a node that does not start.
+
+
+class Loader:
+    """Loads one snapshot. Call `take` for every section in order, and then `finish`. Both raise
+    ValueError for invalid data, and `take` may also raise KeyError, IndexError, TypeError or
+    OverflowError."""
+
+    def __init__(self, highest_level: int) -> None:
+        self._highest_level = highest_level
+        self._state = State()
+        self.functions = self._state.tables.functions
+        self._specs: list[SpecRow] = []
+        self._jobs = JobLoader(self._state, self._specs)
+        self._section = -1
+        self._take: dict[str, Callable[[Any], None]] = {
+            "header": self._header,
+            "queues": self._queues,
+            "specs": self._intern,
+            **self._jobs.sections,
+            "schedules": self._schedules,
+            "requests": self._requests,
+            "uniques": self._uniques,
+            **{name: table.load for name, table in self._state.tables.standalone.items()},
+            "end": self._end,
+        }
+
+    def take(self, section: str, body: Any) -> None:
+        position = SECTIONS.index(section)
+        once = section in {"header", "end"}
+        if position < self._section or (once and position == self._section):
+            raise ValueError("the snapshot's section is out of order")
+        if self._section < 0 and section != "header":
+            raise ValueError("the snapshot's header must come first")
+        self._section = position
+        self._take[section](body)
+
+    def finish(self) -> State:
+        """Validate the loaded state, rebuild its counts and timers, and return it."""
+        if self._section != len(SECTIONS) - 1:
+            raise ValueError("snapshot ends early")
+        self._jobs.check()
+        self._find_running()
+        self._state.tables.job_keys.count(self._state.tables)
+        self._state.tables.stopping.count(self._state.tables)
+        self._state.tables.dead.loaded()
+        for schedule_id, workflow_id in self._state.tables.workflows.scheduled():
+            self._state.tables.add_run(schedule_id, workflow_id)
+        self._state.tables.count_tenants()
+        if self._state.level >= REPAIRS:
+            self._state.tables.load_idle_queues()
+        try:
+            self._arm_timers()
+        except (KeyError, OverflowError) as error:
+            raise ValueError(
+                f"snapshot has a timer for a row that does not exist: {error!r}"
+            ) from error
+        return self._state
+
+    def _header(self, header: Header) -> None:
+        if header.format != FORMAT:
+            raise ValueError(
+                f"the snapshot has format {header.format}, but this release reads format {FORMAT}"
+            )
+        if too_new := refusal(header.level, self._highest_level):
+            raise ValueError(too_new)
+        if header.now_ms < 0:
+            raise ValueError(f"the snapshot's time is {header.now_ms}, but it must not be negative")
+        state = self._state
+        state.now_ms, state.epoch, state.digest = header.now_ms, header.epoch, header.digest
+        state.next_job_id = header.next_job_id
+        state.next_worker_id = header.next_worker_id
+        state.next_schedule_id = header.next_schedule_id
+        state.totals = header.totals
+        state.releases, state.missed = header.releases, header.missed
+        state.level = header.level
+        state.awaits_life = header.awaits_life
+        state.counts_from, state.first_own_id = header.counts_from, header.first_own_id
+        state.setbacks, state.leaps = header.setbacks, header.leaps
+        state.version_gone = header.version_gone
+        state.attempts_from = header.attempts_from or header.counts_from
+        state.tokens_from, state.next_token = header.tokens_from, header.next_token
+        state.timers.wheel.advance(state.now_ms)  # still empty, and costly to recreate
+
+    def _queues(self, names: list[str]) -> None:
+        for name in names:
+            self._state.tables.queues[name] = QueueRow(name)
+
+    def _intern(self, specs: list[JobSpec]) -> None:
+        self._specs.extend(map(self._state.tables.intern, specs))
+
+    def _schedules(self, entries: list[ScheduleEntry]) -> None:
+        state, add = self._state, self._state.timers.add
+        for entry in entries:
+            row = schedule_row(entry)
+            state.tables.schedules[row.id] = row
+            for name in row.plan.calendars:
+                state.tables.calendars[name].users[row.id] = None
+            if entry.timer:
+                row.timer = add(row.next_fire_ms, SCHEDULE, [row.id])
+            elif row.next_fire_ms:
+                state.due_schedules[row.id] = None
+            if entry.astray:
+                state.astray[row.id] = None
+            for backfill in row.waiting.backfills.values() if row.waiting is not None else ():
+                if backfill.next_ms:
+                    backfill.timer = add(backfill.next_ms, BACKFILL, [row.id])
+
+    def _requests(self, entries: list[RequestEntry]) -> None:
+        for r in entries:
+            self._state.tables.requests[r.key] = KeyRecord(
+                r.fingerprint, r.first, r.count, r.ids, r.expires_ms
+            )
+            self._state.timers.expire_key(REQUEST + r.key, r.expires_ms)
+
+    def _uniques(self, entries: list[UniqueEntry]) -> None:
+        for u in entries:
+            self._state.tables.uniques[u.key] = UniqueRecord(
+                u.job_id, u.expires_ms, u.end, u.results
+            )
+            if u.expires_ms:
+                self._state.timers.expire_key(UNIQUE + u.key, u.expires_ms)
+
+    def _end(self, version: int) -> None:
+        pass
+
+    def _find_running(self) -> None:
+        """Fill in each worker's attempt numbers from the job rows, and check that both sides
+        agree."""
+        tables = self._state.tables
+        held = 0
+        for worker in tables.workers.values():
+            for job_id in worker.running:
+                job = tables.jobs.row(job_id)
+                if job is None or job.state != lifecycle.RUNNING or job.worker_id != worker.id:
+                    raise ValueError(
+                        f"in the snapshot, worker {worker.id} holds job {job_id}, which is not "
+                        "running on that worker"
+                    )
+                worker.running[job_id] = job.attempt
+                held += 1
+        if held != sum(queue.running for queue in tables.queues.values()):
+            raise ValueError("snapshot has running jobs that no worker holds")
+
+    def _arm_timers(self) -> None:
+        """Create all timers. Their order does not matter, because due timers are sorted before they
+        fire."""
+        for key, expires_ms in self._state.tables.expiries():
+            self._state.timers.expire_key(key, expires_ms)
+        self._jobs.arm_timers()

@@ -1,0 +1,231 @@
+"""Applies the commands that submit, pause, resume, cancel and retry workflows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import DONE, Rejected, Result, Submitted
+from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
+from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
+from cluster.machine.effects import Effects
+from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import cancel_one
+from cluster.machine.jobs.dead_letters import forget_dead, resume_dead_letter
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher
+from cluster.machine.jobs.storage.submit_commands import SubmitJobs
+from cluster.machine.state import State
+from cluster.machine.workflows.advancing import (
+    advance,
+    create_items,
+    leave_queue,
+    reopen,
+    reset_step,
+    start_clock,
+)
+from cluster.machine.workflows.commands import (
+    CancelWorkflow,
+    PauseWorkflow,
+    RetryWorkflow,
+    SubmitDatedWorkflow,
+    SubmitWorkflow,
+)
+from cluster.machine.workflows.dag_index import NOBODY
+from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.unique_keys import hold_key, holder
+from cluster.machine.workflows.wait_steps import arm_pause_deadline
+from cluster.machine.workflows.which_failures_are_handled import BAD, has_begun_without, unhandled
+
+CANCELLED_AT_ONCE = 500
+
+
+@reduces(SubmitDatedWorkflow)
+@reduces(SubmitWorkflow)
+def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> Steps[Result]:
+    """Start a workflow. Its id comes from the sequence of job ids."""
+    table = state.tables.workflows
+    request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
+    if command.request_key and (answered := find_request(state, request)) is not None:
+        return answered
+    if known := holder(state, command.key):
+        return Submitted(known, 0)
+    if not table.has_room(state, command.steps):
+        return Rejected.FULL
+    flow = add_workflow(state, command)
+    yield from advance(state, flow, effects)
+    result = Submitted(flow.id, 1)
+    if command.request_key:
+        remember_request(state, request, result)
+    return result
+
+
+def add_workflow(state: State, command: SubmitWorkflow) -> Workflow:
+    """Store a new workflow. The caller starts its first steps with `advance`."""
+    workflow_id = state.next_job_id
+    state.next_job_id += 1
+    steps = [Step() for _ in command.steps]
+    flow = Workflow(workflow_id, command.name, command.key, command.steps, steps, state.now_ms)
+    flow.timeout_ms = command.timeout_ms
+    if isinstance(command, SubmitDatedWorkflow):
+        flow.logical = command.logical
+    start_clock(state, flow)
+    flow.key_ttl_ms = command.key_ttl_ms
+    state.tables.workflows.add(flow)
+    hold_key(state, flow)
+    return flow
+
+
+@reduces(CancelWorkflow)
+def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> Steps[Result]:
+    flow = state.tables.workflows.by_id.get(command.workflow_id)
+    if flow is None:
+        return Rejected.UNKNOWN_JOB
+    if flow.state != RUNNING or flow.undoes:
+        return Rejected.FINISHED
+    flow.cancelled, flow.paused_ms = command.reason or "cancelled", 0
+    leave_queue(state, flow)
+    for count, job_id in enumerate(list(_jobs(flow)), 1):
+        if count % CANCELLED_AT_ONCE == 0:
+            yield
+        job = state.own(job_id)
+        if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
+            cancel_one(state, job, flow.cancelled, effects)
+    yield from advance(state, flow, effects)
+    return DONE
+
+
+def _jobs(flow: Workflow) -> Iterator[int]:
+    """Yield the ids of the current jobs of all steps. Some of the jobs may have ended."""
+    for step in flow.steps:
+        ids = [step.job_id, *step.bad]
+        for first, (count, _) in step.runs.items():
+            ids += range(first, first + count)
+        yield from dict.fromkeys(ids)
+
+
+@reduces(RetryWorkflow)
+def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Steps[Result]:
+    flow = state.tables.workflows.by_id.get(command.workflow_id)
+    if flow is None:
+        return Rejected.UNKNOWN_JOB
+    if flow.state == RUNNING:
+        return Rejected.NOT_READY
+    if state.level >= HOLDS and holder(state, flow.key) not in (0, flow.id):
+        return Rejected.CONFLICT
+    failed = _steps_to_retry(state, flow)
+    if command.failed_only and flow.state == lifecycle.COMPLETED and not failed:
+        return Rejected.NOT_DEAD
+    if command.failed_only and not flow.undoes and (refused := _retry_refusal(state, flow, failed)):
+        return refused
+    was_undone, flow.undoes, flow.cancelled = flow.undoes, False, None
+    restarts_all = not command.failed_only or (was_undone and state.level >= HOLDS)
+    reopen(state, flow)
+    again: set[int] = set()
+    for place, plan in enumerate(flow.plans):
+        step = flow.steps[place]
+        follows = any(edge.step in again for edge in plan.after)
+        if follows and state.level >= HOLDS:
+            follows = not has_begun_without(flow, place, again)
+        if restarts_all or follows or (was_undone and plan.undo is not None):
+            reset_step(state, flow, place)
+        elif place not in failed:
+            if step.state == lifecycle.SKIPPED and not step.marked:
+                reset_step(state, flow, place)  # Other steps may need it now.
+            continue
+        elif step.bad or step.unstarted_items:
+            yield from _retry_items(state, flow, place, effects)
+        elif not resume_dead_letter(state, step.job_id, effects):
+            reset_step(state, flow, place)
+        again.add(place)
+        yield
+    yield from advance(state, flow, effects)
+    return DONE
+
+
+def _retry_refusal(state: State, flow: Workflow, places: set[int]) -> Rejected | None:
+    """Return why the durable function of one of these steps cannot be retried, or None."""
+    for place in sorted(places):
+        step = flow.steps[place]
+        for job_id in filter(state.tables.dead.__contains__, (step.job_id, *step.bad)):
+            if state.tables.callers.stopping_of(job_id):
+                return Rejected.CALLS_STOPPING
+            if refused := why_not_retryable(state, job_id):
+                return refused
+    return None
+
+
+def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
+    """Return the steps with unhandled failures or, if there are none, all failed steps."""
+    if state.level < HOLDS:
+        if flow.state == lifecycle.COMPLETED:
+            return set()
+        return {n for n, step in enumerate(flow.steps) if step.state != lifecycle.COMPLETED}
+    graph, found = state.tables.workflows.graphs[flow.id], set[int]()
+    sub_workflows = [NOBODY]
+    while sub_workflows:
+        costly = unhandled(flow, graph, sub_workflows.pop())
+        found.update(costly)
+        sub_workflows += [place for place in costly if flow.plans[place].is_whole]
+    return found or {n for n, step in enumerate(flow.steps) if step.state in BAD}
+
+
+def _retry_items(state: State, flow: Workflow, place: int, effects: Effects) -> Steps[None]:
+    """Rerun only the items that did not complete."""
+    step, tables = flow.steps[place], state.tables
+    retried = {
+        i: payload for i, payload in step.bad.items() if resume_dead_letter(state, i, effects)
+    }
+    tables.workflows.leave_jobs(flow, place)
+    for job_id, payload in reversed(step.bad.items()):
+        if job_id in retried:
+            tables.watched.add(job_id, Watcher(WORKFLOWS, flow.id, place))
+            continue
+        dead = forget_dead(state, job_id)
+        step.items.append(payload if dead is None else dead.job.payload)
+    step.bad, step.errors = retried, []
+    step.state, step.reason, step.ended_ms = RUNNING, "", 0
+    yield from create_items(state, flow, place, effects)
+
+
+# -- pausing ---------------------------------------------------------------------------------------
+# Pauses and resumes workflows. A paused workflow submits no jobs until it is resumed or reaches
+# its deadline.
+
+
+@reduces(PauseWorkflow)
+def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> Steps[Result]:
+    flow = state.tables.workflows.by_id.get(command.workflow_id)
+    if flow is None:
+        return Rejected.UNKNOWN_JOB
+    if flow.state != RUNNING or flow.undoes:
+        return Rejected.FINISHED
+    leave_queue(state, flow)
+    if command.paused:
+        flow.paused_ms = flow.paused_ms or max(state.now_ms, 1)
+        arm_pause_deadline(state, flow)
+    else:
+        flow.paused_ms = 0
+        yield from start_held_steps(state, flow, effects)
+    return DONE
+
+
+def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
+    """Start the steps and items that were held back by a pause or by old attempts that still
+    ran."""
+    if flow.state != RUNNING:
+        return
+    for place, step in enumerate(flow.steps):
+        if step.state == RUNNING and flow.plans[place].is_group:
+            yield from create_items(state, flow, place, effects)
+    yield from advance(state, flow, effects)
+
+
+def end_pause(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
+    """End the pause of a workflow that has reached its deadline, so that its waiting steps fail.
+    This is a timer handler."""
+    if flow.pause_ends_ms and flow.is_late(state.now_ms):
+        flow.paused_ms = 0
+        yield from start_held_steps(state, flow, effects)

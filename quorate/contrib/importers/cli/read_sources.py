@@ -1,0 +1,337 @@
+"""Reads the sources of an import, detects the format of each from its content, and calls the
+importer for that format."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+import sys
+from argparse import Namespace
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from ....errors import QuorateError
+from ....extend import UsageError, mask_urls
+from ....wire.parsing.cron.zones import zone
+from ....wire.parsing.text_encodings import decode_text
+from .. import apscheduler, celery_beat, crontab, dkron, kubernetes
+from .. import yaml_documents as documents
+from ..import_plan import Entry
+
+STANDARD_INPUT = "standard input"
+SQLITE = b"SQLite format 3\0"
+JOBS = "apscheduler_jobs"
+MODELS = ("periodictask", "crontabschedule", "intervalschedule", "clockedschedule", "solarschedule")
+ZONEINFO = "zoneinfo/"
+_YAML = re.compile(r"""^[ -]*["']?(apiVersion|kind|items)["']?[ \t]*:""", re.MULTILINE)
+_SYSTEMD = re.compile(r"^\[(Unit|Timer|Service)\]\s*$", re.MULTILINE)
+# Where the crontabs of users are installed, also in a copy of the file system.
+_SPOOL = re.compile(r"/(spool/cron|var/cron/tabs|var/at/tabs|etc/crontabs)/")
+
+
+class Read(NamedTuple):
+    """`told` says what was assumed. `may_be_empty`: a source without entries is not an error."""
+
+    entries: Sequence[Entry]
+    told: str
+    may_be_empty: bool = False
+
+
+def of_text(args: Namespace, place: str, text: str) -> Read:
+    """Raises UsageError for an unknown format."""
+    if text.lstrip().startswith(("```", "//")):
+        raise UsageError(f"{place} starts with a Markdown fence or a // comment: remove that line")
+    if (unit := _SYSTEMD.search(text)) and not _YAML.search(text):
+        line = text.count("\n", 0, unit.start()) + 1
+        raise UsageError(
+            f"{place}, line {line}: systemd units cannot be imported: create the schedule with "
+            "`quorate schedules apply`"
+        )
+    if not documents.is_json(text) and not _YAML.search(text):
+        return _crontab(args, place, text)
+    zone = args.timezone or "UTC"
+    note = f"entries without a time zone use {zone} (--timezone)"
+    cronjobs = partial(kubernetes.read, timezone=zone, on_worker=args.run_on == "worker")
+    try:
+        if not documents.is_json(text):
+            return Read(cronjobs(documents.yaml_documents(text)), note)
+        found = documents.json_documents(text)
+        if kubernetes.is_kubernetes(found):
+            return Read(cronjobs(found), note)
+        if dkron.is_dkron(found):
+            return Read(dkron.read(found, timezone=zone), note)
+        value = found[0].value
+        if isinstance(value, dict) and "scheduler_version" in value:
+            return Read(apscheduler.read_export(text), "jobs of APScheduler")
+        if isinstance(value, list) and all(isinstance(e, dict) and "model" in e for e in value):
+            tables = celery_beat.tables_of_fixture(value)
+            return Read(celery_beat.read_models(tables, zone), note)
+    except (KeyError, RecursionError, TypeError, ValueError) as error:
+        raise UsageError(f"the schedules in {place} cannot be read: {error}") from error
+    raise UsageError(
+        f"{place} is JSON, but not an export of Kubernetes, Dkron, APScheduler or "
+        "django-celery-beat. For Quorate's own schedules, use `quorate schedules apply --file`"
+    )
+
+
+def _crontab(args: Namespace, place: str, text: str) -> Read:
+    zone, zone_source = (args.timezone, "--timezone") if args.timezone else machine_zone()
+    users = _has_users(args, place, text)
+    entries = crontab.read(text, timezone=zone, users=users, as_worker=bool(args.any_user))
+    column = "a user before each command" if users else "no user column"
+    note = f"times are in {zone} ({zone_source}); {column} (--user-column)"
+    return Read(entries, note, may_be_empty=True)
+
+
+def _has_users(args: Namespace, place: str, text: str) -> bool:
+    if args.user_column is not None:
+        return bool(args.user_column == "yes")
+    if place != STANDARD_INPUT:
+        path = Path(place).absolute()
+        if str(path) == "/etc/crontab" or path.parent.name == "cron.d":
+            return True
+        if _SPOOL.search(path.as_posix()):
+            return False
+    try:
+        return crontab.has_user_column(text, frozenset(_users_here()))
+    except ValueError as error:
+        raise UsageError(
+            f"cannot tell whether the crontab has a user column: {place}, {error}"
+        ) from error
+
+
+def _users_here() -> Iterator[str]:
+    """Yields the users of this machine whose names are not also programs."""
+    try:
+        import pwd
+    except ImportError:
+        return
+    for each in pwd.getpwall():
+        if shutil.which(each.pw_name) is None:
+            yield each.pw_name
+
+
+def machine_zone() -> tuple[str, str]:
+    """Returns the time zone of this machine's cron, and the setting that it comes from."""
+    found: dict[str, str] = {}
+    _, is_zone, zone = os.path.realpath("/etc/localtime").partition(ZONEINFO)
+    if is_zone:
+        found["/etc/localtime"] = zone.removeprefix("posix/")
+    if given := os.environ.get("TZ", "").removeprefix(":"):
+        found["TZ"] = given.rpartition(ZONEINFO)[2]
+    if not found and (file := Path("/etc/timezone")).is_file():
+        found["/etc/timezone"] = file.read_text().strip()
+    if not found and not Path("/etc/localtime").exists():
+        return "UTC", "this machine has no time zone set"
+    names = {re.sub(r"^(Etc/)?(UTC|UCT|Zulu|Universal)$", "UTC", zone) for zone in found.values()}
+    if len(names) != 1:
+        settings = " but ".join(f"{place} says {zone}" for place, zone in found.items())
+        raise UsageError(
+            "this machine's time zone, which the import uses for a crontab, is unclear "
+            f"({settings or '/etc/localtime has no name'}): pass it, for example --timezone "
+            "Europe/Berlin"
+        )
+    return names.pop(), " and ".join(found)
+
+
+def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
+    """Reads a SQLite database or the file of Celery beat. Returns None for any other file."""
+    if raw.startswith(SQLITE):
+        import sqlite3
+
+        place = f"file:{quote(str(path.absolute()))}?mode=ro"
+        with closing(sqlite3.connect(place, uri=True)) as connection:
+            return _of_tables(args, str(path), connection)
+    if not is_shelf(path):
+        return None
+    import dbm
+
+    try:
+        with dbm.open(str(path), "r") as shelf:
+            stored: dict[Any, bytes] = {name: shelf[name] for name in shelf.keys()}  # noqa: SIM118
+        return Read(
+            celery_beat.read_shelf(stored, args.timezone or "UTC"), "the file of Celery beat"
+        )
+    except (*dbm.error, KeyError, TypeError, ValueError) as error:
+        raise UsageError(f"{path} is not a readable Celery beat file: {error}") from error
+
+
+def is_shelf(path: Path) -> bool:
+    import dbm
+
+    return bool(dbm.whichdb(str(path)))
+
+
+def of_database(args: Namespace, address: str) -> tuple[str, Read]:
+    """Returns the URL without its password, and the entries in the database."""
+    from ...outbox.database_drivers import database_at
+
+    try:
+        database = database_at(address)
+        connection = database.connect()
+    except (QuorateError, ValueError) as error:
+        raise UsageError(str(error)) from error
+    except Exception as error:  # The driver is optional, so its exceptions cannot be named.
+        raise UsageError(f"cannot open the database {mask_urls(address)}: {error}") from error
+    with closing(connection):
+        return database.shown, _of_tables(args, database.shown, connection)
+
+
+def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
+    jobs = _rows(connection, JOBS)
+    if jobs is not None:
+        try:
+            states = [bytes(row["job_state"]) for row in jobs]
+            return Read(apscheduler.read_rows(states), f"table {JOBS}")
+        except (KeyError, TypeError, ValueError) as error:
+            raise UsageError(f"the table {JOBS} in {place} cannot be read: {error}") from error
+    found = {name: _rows(connection, f"django_celery_beat_{name}") for name in MODELS}
+    if found["periodictask"] is None:
+        raise UsageError(
+            f"the database {place} has neither the table {JOBS} nor those of django-celery-beat"
+        )
+    tables = {name: {row["id"]: row for row in rows or ()} for name, rows in found.items()}
+    zone = args.timezone or "UTC"
+    return Read(celery_beat.read_models(tables, zone), "tables of django-celery-beat")
+
+
+def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | None:
+    """Returns None if the table does not exist."""
+    cursor = connection.cursor()
+    try:
+        cursor.execute(f"SELECT * FROM {table} ORDER BY id")
+    except Exception:  # The driver is optional, so its exceptions cannot be named.
+        return None
+    names = [column[0] for column in cursor.description]
+    return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
+
+
+def of_program(spec: str) -> Read:
+    """Reads the APScheduler scheduler or Celery application at `module:name`."""
+    from ....extend import load_module
+
+    module, name = load_module(spec)
+    found = getattr(module, name, None)
+    if type(found).__module__.startswith("quorate."):
+        raise UsageError(
+            f"{spec} is a Quorate app and needs no import: its workers store its schedules when "
+            "they start"
+        )
+    if hasattr(found, "get_jobs"):
+        return Read(apscheduler.from_scheduler(found), "jobs of APScheduler")
+    if hasattr(getattr(found, "conf", None), "beat_schedule"):
+        try:
+            return Read(celery_beat.from_app(found), "beat_schedule of Celery")
+        except ImportError as error:
+            raise UsageError(
+                f"a task module of the Celery application {spec} cannot be imported: {error}"
+            ) from error
+    raise UsageError(f"{spec} is neither an APScheduler scheduler nor a Celery application")
+
+
+# -- source arguments ------------------------------------------------------------------------------
+# Reads the arguments of `quorate schedules import` as sources: files, directories, standard input,
+# databases, and objects in Python programs.
+
+# Cron ignores files in cron.d with a dot in their name, such as backups and *.dpkg-old.
+_READ_BY_CRON = re.compile(r"[\w-]+|[\w.-]+\.(ya?ml|json)", re.ASCII)
+_PROGRAM = re.compile(r"[^\W\d][\w.]*:\w*")
+
+
+class Part(NamedTuple):
+    """One file, database or program, with its entries."""
+
+    place: str
+    entries: Sequence[Entry]
+
+
+class Source(NamedTuple):
+    """The parts that are imported together under one name. `told` lists the assumptions made."""
+
+    name: str
+    parts: Sequence[Part]
+    told: Sequence[str]
+
+
+def sources(args: Namespace) -> list[Source]:
+    """Reads every source on the command line. Raises UsageError."""
+    try:
+        zone(args.timezone or "UTC")
+    except ValueError as error:
+        raise UsageError(f"the value of --timezone is invalid: {error}") from error
+    found = [_source(args, place) for place in args.files]
+    if args.source is None:
+        return found
+    parts = [part for source in found for part in source.parts]
+    notes = dict.fromkeys(line for source in found for line in source.told)
+    return [Source(args.source, parts, list(notes))]
+
+
+def _source(args: Namespace, place: str) -> Source:
+    if place == "-":
+        if args.source is None and not args.dry_run:
+            raise UsageError(
+                "standard input has no name by which the next import could find its schedules: "
+                "give it one, for example --source web1"
+            )
+        read = _text(args, STANDARD_INPUT, sys.stdin.buffer.read())
+        return _joined(STANDARD_INPUT, [(STANDARD_INPUT, read)])
+    path = Path(place)
+    if "://" in place:
+        shown, read = of_database(args, place)
+        return _joined(shown, [(shown, read)])
+    if _PROGRAM.fullmatch(place) and not path.exists():
+        return _joined(place, [(place, of_program(place))])
+    name = f"{socket.gethostname()}:{path.absolute().resolve()}"
+    try:
+        if not path.is_dir():
+            return _joined(name, [(place, _file(args, path))])
+        files, left_out = _files_of(path)
+        notes = [f"ignored, as cron ignores them: {', '.join(left_out)}"] if left_out else []
+        return _joined(name, [(str(file), _file(args, file)) for file in files], notes)
+    except OSError as error:
+        raise UsageError(
+            f"cannot read the schedules in {place}: {error.strerror or error}"
+        ) from error
+
+
+def _joined(name: str, found: Sequence[tuple[str, Read]], notes: Sequence[str] = ()) -> Source:
+    if not any(read.entries or read.may_be_empty for _, read in found):
+        raise UsageError(
+            f"{name} has no schedules, so nothing was changed: is it the right source?"
+        )
+    parts = [Part(place, read.entries) for place, read in found]
+    return Source(name, parts, [*dict.fromkeys(read.told for _, read in found), *notes])
+
+
+def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
+    files = sorted(path for path in folder.iterdir() if path.is_file())
+    found = [path for path in files if _READ_BY_CRON.fullmatch(path.name)]
+    if not found:
+        raise UsageError(f"{folder} has no file that cron would read: name the files explicitly")
+    return found, [path.name for path in files if path not in found and path.name != ".placeholder"]
+
+
+def _file(args: Namespace, path: Path) -> Read:
+    """Reads a source file. Some dbm implementations add a suffix to the file name, so the path may
+    not exist."""
+    raw = b"" if not path.exists() and is_shelf(path) else path.read_bytes()
+    return of_file(args, path, raw) or _text(args, str(path), raw)
+
+
+def _text(args: Namespace, place: str, raw: bytes) -> Read:
+    try:
+        text = decode_text(raw, args.encoding or "")
+    except ValueError as error:
+        raise UsageError(
+            f"cannot decode the schedules in {place}: {error}, or pass --encoding windows-1252"
+        ) from error
+    if not text.strip():
+        raise UsageError(f"{place} is empty, so nothing was changed: is it the right file?")
+    return of_text(args, place, text if "\n" in text else text.replace("\r", "\n"))
