@@ -1,4 +1,4 @@
-"""The setting `fast_paths` on real nodes, for the paths that the simulation does not reach."""
+"""The setting `fast_paths` on real nodes, with real sockets and threads."""
 
 from __future__ import annotations
 
@@ -13,14 +13,9 @@ import pytest
 from msgspec import Raw
 
 from bench.tasks import app
-from chaos.sim.fast_paths import PATHS, counting
+from chaos.sim.fast_paths import PROBES, counting
 from cluster import Node, Settings
 from cluster.actors.dispatch.assignment_delivery import Delivery
-from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.fast_result_waits import JobWaits
-from cluster.api.jobs.validated_options_cache import Plans
-from cluster.api.workers import durable_step_frames
-from cluster.consensus.raft_protocol import Core
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate import Client
 from quorate.clients.job_request_builder import JobRequest
@@ -28,13 +23,14 @@ from quorate.testing import free_port
 from quorate.worker import Worker
 
 ROUNDS_MAX = 200
-REAL = {
-    "fast connections": (Acceptor, "take", bool),
-    "cached plans": (Plans, "read", bool),
-    "fast waits": (JobWaits, "take", bool),
-    "step frames": (durable_step_frames, "_numbers", any),
-    "send slices": (Delivery, "pass_on", bool),
-    "short runs of Raft": (Core, "try_fast_path", bool),
+EXPECTED = {
+    "blocks",
+    "submit",
+    "wait",
+    "read with a plan",
+    "save steps",
+    "send slices",
+    "one message",
 }
 
 
@@ -83,8 +79,8 @@ async def test_jobs_end_alike_and_the_setting_decides_the_path(
     tmp_path: Path, fast_paths: bool
 ) -> None:
     taken = Counter[str]()
-    expected = {*REAL, "blocks"} if fast_paths else set()
-    with counting(taken, PATHS | REAL):
+    expected = EXPECTED if fast_paths else set()
+    with counting(taken, PROBES | {"send slices": (Delivery, "pass_on", bool)}):
         await work(tmp_path, fast_paths, lambda: expected <= {*taken})
     assert expected - {*taken} == set()
     assert fast_paths or not taken

@@ -13,11 +13,12 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from itertools import count, islice
 
 from chaos.sim import mutations
-from chaos.sim.fast_paths import PATHS
+from chaos.sim.fast_paths import PATHS, counting, twin_for_each_node
 from chaos.sim.raft.regions import run_seed as run_regions
 from chaos.sim.raft.world import Shape
 from chaos.sim.raft.world import run_seed as run_raft
@@ -52,6 +53,8 @@ WORLDS = {  # what each asks
     "undo": "jobs that are cancelled in parts and brought back while leaders die: does each run as"
     " if nobody had cancelled it?",
 }
+# The other worlds have `BothWays`, except `raft`, whose feature level is too old for a twin.
+TWIN_PER_NODE = ("regions", "splits", "rollout")
 CHUNK_SEEDS = 8  # a process, before the next ones are dealt out
 TIMES_FACTOR = 60  # the schedules of `times` are those of people: hours, where jobs have minutes
 
@@ -77,8 +80,16 @@ def tell(world: str, seed: int, options: argparse.Namespace, echo: bool = False)
     """Run a seed with fast paths on, off or both. Return the first run that fails, or the first."""
     runs = []
     for way in ("on", "off") if options.fast_paths == "both" else (options.fast_paths,):
-        runs.append(replace(_run(world, seed, options, echo, way == "on"), fast_paths=way))
-        if runs[-1].failures:
+        taken, differences = Counter[str](), list[str]()
+        twins = twin_for_each_node(differences.append) if world in TWIN_PER_NODE else nullcontext()
+        with counting(taken), twins:
+            run = _run(world, seed, options, echo, way == "on")
+        failures = differences[:1] + run.failures
+        # At the old feature levels of a rollout, the state machine ignores the setting.
+        if way == "off" and taken and world != "rollout":
+            failures.append(f"fast paths are off, but these were taken: {', '.join(taken)}")
+        runs.append(replace(run, failures=failures, taken=taken, fast_paths=way))
+        if failures:
             return runs[-1]
     return runs[0]
 
@@ -127,9 +138,8 @@ def _run(world: str, seed: int, options: argparse.Namespace, echo: bool, fast_pa
     if rolls:
         summary += ", {} changes of release, {} refused".format(*jobs.releases)
     return Told(
-        world, seed, jobs.failures, summary, jobs.tail, jobs.launched, jobs.recorded, jobs.moments,
-        jobs.taken,
-    )  # fmt: skip
+        world, seed, jobs.failures, summary, jobs.tail, jobs.launched, jobs.recorded, jobs.moments
+    )
 
 
 def _told_worlds() -> Iterator[str]:
@@ -157,7 +167,7 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--fast-paths",
         choices=("on", "off", "both"),
-        help="default: both, or on with --seed and in the world splits",
+        help="default: both, or on with --seed",
     )
     raft = parser.add_argument_group("raft: consensus as shipped, machine and disks included")
     raft.add_argument("--seconds", type=float, default=12.0, help="virtual time of faults (12)")
@@ -172,8 +182,7 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
     jobs.add_argument("--nodes", type=int, default=3, help="members of the cluster (3)")
     jobs.add_argument("--clients", type=int, default=3, help="concurrent users (3)")
     options = parser.parse_args(arguments)
-    runs_once = options.seed is not None or options.world == "splits"
-    options.fast_paths = options.fast_paths or ("on" if runs_once else "both")
+    options.fast_paths = options.fast_paths or ("both" if options.seed is None else "on")
     return options
 
 
@@ -212,8 +221,8 @@ def run_world(world: str, options: argparse.Namespace) -> int:
         print("leaders died at", ", ".join(f"{name} ({n})" for name, n in sorted(moments.items())))
     if counts:
         print(", ".join(f"{name} ({n})" for name, n in sorted(counts.items())))
-    if taken:
-        print("fast paths taken:", ", ".join(f"{name} ({taken[name]})" for name in PATHS))
+    for path, cases in PATHS.items() if taken else ():
+        print(f"fast path {path}:", ", ".join(f"{name} ({taken[name]})" for name in cases))
     seconds = time.perf_counter() - started_s
     seen = f", {launched:,} occurrences ran, {recorded:,} were written down" if launched else ""
     print(f"{world}: {seeds} seeds in {seconds:.0f} s{seen}, {failed} failed", flush=True)

@@ -3,7 +3,7 @@
 Two runs of one seed, with fast paths on and off, write different logs, because the leader assigns
 jobs in other entries. Their digests therefore cannot be compared, and each run must satisfy the
 checkers on its own. One log, however, must have the same outcome both ways. So every run also
-applies its log to an extra replica with the opposite setting.
+applies its log to a `Twin`, which is an extra replica with the opposite setting.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from itertools import zip_longest
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
@@ -18,6 +19,11 @@ from unittest.mock import patch
 from chaos.sim.checkers import INVARIANTS_EVERY, Checker
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.schedules.launch_fast_path import PromptLauncher
+from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.http.fast_result_waits import JobWaits
+from cluster.api.jobs.validated_options_cache import Plans
+from cluster.api.workers import durable_step_frames
+from cluster.consensus.raft_protocol import Core
 from cluster.history.job_rows_to_records import record_of
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
@@ -29,49 +35,69 @@ from cluster.machine.jobs.storage import blocks, bulk_fast_paths, slices
 from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.jobs.storage.table import single_jobs
 from cluster.machine.state import State
+from cluster.raft_state import RaftState
 
 if TYPE_CHECKING:
     from chaos.sim.node import SimNode
     from chaos.sim.world import World
 
-# For each fast path: a function, and a test of its result that shows that the path was taken.
-PATHS: dict[str, tuple[object, str, Callable[[Any], object]]] = {
-    "blocks": (bulk_fast_paths, "create", lambda made: len(single_jobs(made)) < len(made)),
-    "slices": (blocks.Block, "start_together", bool),
-    "complete slices": (bulk_fast_paths, "_complete_slices", bool),
-    "complete rows": (bulk_fast_paths, "_complete_rows", bool),
-    "cancel blocks": (bulk_fast_paths, "cancel", bool),
-    "cancel rows": (bulk_fast_paths, "cancel_rows", bool),
-    "restore blocks": (bulk_fast_paths, "restore", bool),
-    "restore rows": (bulk_fast_paths, "restore_rows", bool),
-    "assign batches": (ImmediateDispatch, "parts", bool),
-    "assign single jobs": (ImmediateDispatch, "parts_of_singles", bool),
-    "assign next jobs": (ImmediateDispatch, "next_parts", bool),
-    "assign runs": (ImmediateDispatch, "parts_of_run", bool),
-    "launch promptly": (PromptLauncher, "_decided", bool),
+# A function, given by its owner and name, and a test of its result that shows a path was taken.
+Probe = tuple[object, str, Callable[[Any], object]]
+# The fast paths of docs/understand/architecture.md, each with a probe for each of its cases.
+PATHS: dict[str, dict[str, Probe]] = {
+    "blocks and slices": {
+        "blocks": (bulk_fast_paths, "create", lambda made: len(single_jobs(made)) < len(made)),
+        "slices": (blocks.Block, "start_together", bool),
+    },
+    "bulk operations": {
+        "complete slices": (bulk_fast_paths, "_complete_slices", bool),
+        "complete rows": (bulk_fast_paths, "_complete_rows", bool),
+        "cancel blocks": (bulk_fast_paths, "cancel", bool),
+        "cancel rows": (bulk_fast_paths, "cancel_rows", bool),
+        "restore blocks": (bulk_fast_paths, "restore", bool),
+        "restore rows": (bulk_fast_paths, "restore_rows", bool),
+    },
+    "immediate dispatch": {
+        "assign batches": (ImmediateDispatch, "parts", bool),
+        "assign single jobs": (ImmediateDispatch, "parts_of_singles", bool),
+        "assign next jobs": (ImmediateDispatch, "next_parts", bool),
+        "assign runs": (ImmediateDispatch, "parts_of_run", bool),
+    },
+    "schedule launch": {"launch promptly": (PromptLauncher, "_decided", bool)},
+    "fast connections": {"submit": (Acceptor, "take", bool), "wait": (JobWaits, "take", bool)},
+    "cached plans": {"read with a plan": (Plans, "read", bool)},
+    "step frames": {"save steps": (durable_step_frames, "_numbers", any)},
+    "short runs of Raft": {
+        "one message": (Core, "try_fast_path", bool),
+        "acknowledge without a run": (Core, "note", bool),
+        "defer entries": (Core, "_may_defer", bool),
+    },
 }
+PROBES = {name: probe for cases in PATHS.values() for name, probe in cases.items()}
+IN_TWIN = ContextVar("in_twin", default=False)  # Only the paths that nodes take are counted.
 THRESHOLDS = (
     (blocks, "BLOCK_JOBS_MIN"), (slices, "SLICE_JOBS_MIN"),
     (bulk_fast_paths, "BULK_JOBS_MIN"), (assign_and_complete, "BULK_JOBS_MIN"),
 )  # fmt: skip
+NODE_COMPARED_EVERY = 50  # entries; the log of a split is short
 JOB_SECTIONS = (b"\x92\xa4jobs", b"\x92\xa6blocks")  # How their snapshot records begin.
 
 
 @contextmanager
-def counting(taken: Counter[str], paths: dict[str, Any] = PATHS) -> Iterator[None]:
-    """Count in `taken` how often each of the paths is taken."""
+def counting(taken: Counter[str], probes: dict[str, Probe] = PROBES) -> Iterator[None]:
+    """Count in `taken` how often each case of a fast path is taken."""
 
     def counted(name: str, function: Any, was_taken: Callable[[Any], object]) -> Any:
         def call(*arguments: Any) -> Any:
             result = function(*arguments)
-            if was_taken(result):
+            if was_taken(result) and not IN_TWIN.get():
                 taken[name] += 1
             return result
 
         return call
 
     with ExitStack() as stack:
-        for name, (owner, attribute, was_taken) in paths.items():
+        for name, (owner, attribute, was_taken) in probes.items():
             wrapped = counted(name, getattr(owner, attribute), was_taken)
             stack.enter_context(patch.object(owner, attribute, wrapped))
         yield
@@ -107,38 +133,84 @@ def outcome(effects: Effects) -> tuple[object, ...]:
     )
 
 
+class Twin:
+    """A replica with the opposite setting. It must have the same digest, assignments and history
+    records as a node after every entry, and the same `contents` at intervals."""
+
+    def __init__(self, state: State, node_is_fast: bool, fail: Callable[[str], None]) -> None:
+        self._state, self._fail = state, fail
+        if node_is_fast:
+            state.switch_off_fast_paths()
+
+    def follow(self, entry: bytes, index: int, state: State, effects: Effects) -> None:
+        """Apply an entry that has given a node this state and these effects."""
+        token = IN_TWIN.set(True)
+        _, own = apply(self._state, decode_batch(entry))
+        IN_TWIN.reset(token)
+        if self._state.digest != state.digest or outcome(own) != outcome(effects):
+            self._fail(f"entry {index} has another outcome on the fast paths than on the plain")
+
+    def compare(self, state: State) -> None:
+        invariants.check(self._state)
+        for own, other in zip_longest(contents(self._state), contents(state)):
+            if own != other:
+                self._fail(f"fast paths change the state: {other!r} != {own!r}")
+                break
+
+
 class BothWays(Checker):
-    """A replica with the opposite setting has the same digest, assignments and history records
-    after every entry, and the same `contents` at intervals and at the end."""
+    """Runs one twin for a world with a single ideal log."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._state = State()
-        self._state.level = HIGHEST_LEVEL
-        self._state.tables.order_idle_queues()
-        if world.fast_paths:
-            self._state.switch_off_fast_paths()
+        state = State()
+        state.level = HIGHEST_LEVEL
+        state.tables.order_idle_queues()
+        self._twin = Twin(state, world.fast_paths, world.fail)
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
-        world, taken = self._world, self._world.taken
-        before = {} if world.fast_paths else dict(taken)
-        _, own = apply(self._state, decode_batch(world.ledger.entries[index - 1]))
-        if not world.fast_paths:  # Only the nodes' paths count.
-            taken.clear()
-            taken.update(before)
-        if self._state.digest != node.raft.state.digest or outcome(own) != outcome(effects):
-            world.fail(f"entry {index} has another outcome on the fast paths than on the plain")
-        elif index % INVARIANTS_EVERY == 0:
-            self._compare(node)
+        self._twin.follow(self._world.ledger.entries[index - 1], index, node.raft.state, effects)
+        if index % INVARIANTS_EVERY == 0:
+            self._twin.compare(node.raft.state)
 
     def at_end(self) -> None:
         for node in self._world.nodes.values():
             if node.raft.applied_index == self._world.front:
-                self._compare(node)
+                self._twin.compare(node.raft.state)
 
-    def _compare(self, node: SimNode) -> None:
-        invariants.check(self._state)
-        for own, other in zip_longest(contents(self._state), contents(node.raft.state)):
-            if own != other:
-                self._world.fail(f"fast paths change the state of {node.id}: {other!r} != {own!r}")
-                break
+
+class _NodeTwin:
+    """Runs a twin beside one node, and replaces the twin when the node loads a snapshot."""
+
+    def __init__(self, raft: RaftState, fail: Callable[[str], None]) -> None:
+        self._raft, self._fail = raft, fail
+        self._copy(raft.state)
+        raft.on_restored(self._copy)
+        raft.on_effects(self._on_effects)
+        raft.on_entry(self._on_entry)
+
+    def _copy(self, state: State) -> None:
+        copy = snapshot.load(snapshot.dump(state))
+        copy.own_folder = state.own_folder
+        self._twin = Twin(copy, self._raft._fast_paths, self._fail)
+
+    def _on_effects(self, effects: Effects, index: int) -> None:
+        self._effects = effects
+
+    def _on_entry(self, index: int, digest: int, entry: bytes) -> None:
+        self._twin.follow(entry, index, self._raft.state, self._effects)
+        if index % NODE_COMPARED_EVERY == 0:
+            self._twin.compare(self._raft.state)
+
+
+@contextmanager
+def twin_for_each_node(fail: Callable[[str], None]) -> Iterator[None]:
+    """Give a twin to every node that starts, for worlds whose nodes have logs of their own."""
+    build = RaftState.__init__
+
+    def build_with_twin(raft: RaftState, *arguments: Any, **options: Any) -> None:
+        build(raft, *arguments, **options)
+        _NodeTwin(raft, fail)
+
+    with patch.object(RaftState, "__init__", build_with_twin):
+        yield

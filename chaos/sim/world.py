@@ -7,7 +7,6 @@ history. `trace` folds every event into a digest; two runs of a seed must agree 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -33,7 +32,7 @@ from chaos.sim.checkers import (
 )
 from chaos.sim.chronicle import Chronicle, live_through
 from chaos.sim.client import SimClient
-from chaos.sim.fast_paths import BothWays, counting, low_thresholds
+from chaos.sim.fast_paths import BothWays, low_thresholds
 from chaos.sim.flows import FlowClient, Flows
 from chaos.sim.holds import ReallyHeld, SlowWorker
 from chaos.sim.limits import LABELS, KeyedClient, LimitsKept, Warden
@@ -81,7 +80,6 @@ class Report:
     releases: tuple[int, int] = (0, 0)  # changes of a node's release, refusals to go on with one
     tail: list[str] = field(default_factory=list)
     moments: list[str] = field(default_factory=list)  # of workflows and locks at which leaders died
-    taken: Counter[str] = field(default_factory=Counter)  # how often each fast path was taken
 
 
 class World(Chronicle):
@@ -105,7 +103,6 @@ class World(Chronicle):
         super().__init__(loop, echo)
         self.seed = seed
         self.fast_paths = fast_paths
-        self.taken = Counter[str]()
         self.rng = Random(seed)
         # Idle clusters, busy ones and overloaded ones have different bugs.
         self.wanders = wanders  # all clocks go wrong together, by hours and by years
@@ -384,7 +381,7 @@ class World(Chronicle):
             self.seed, list(self.failures), self.digest.hexdigest(), len(self.ledger.entries),
             self.ledger.elections, submitted, *self.occurrences.totals(),
             (rollout.changes, rollout.refusals) if rollout is not None else (0, 0),
-            list(self.tail), self.moments(), self.taken,
+            list(self.tail), self.moments(),
         )  # fmt: skip
 
 
@@ -410,7 +407,6 @@ def run_seed(
         loop, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, regrets, fast_paths
     )
     with (
-        counting(world.taken),
         low_thresholds(),
         patch.object(items, "READ_AT_ONCE", 2),
         patch.object(evaluator, "REST", 0),  # Its pauses would depend on real CPU time.

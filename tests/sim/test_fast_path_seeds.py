@@ -2,37 +2,61 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from typing import Any
+import re
+from pathlib import Path
 
 import pytest
 
 from chaos.sim import fast_paths
+from chaos.sim.__main__ import Told, options_of, tell
 from chaos.sim.raft import world as raft
 from chaos.sim.world import run_seed
 from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.blocks import Block
+from cluster.machine.state import State
 
 MINUTES = 0.2
-RUNS: list[tuple[int, dict[str, Any]]] = [
-    (4, {}), (1, {"flows": True}), (1, {"regrets": True}), (1, {"batches": True}),
-    (3, {"wanders": True}),
-]  # fmt: skip
+RUNS = [("jobs", 4), ("flows", 1), ("undo", 1), ("batches", 1), ("clocks", 3), ("splits", 363)]
+
+
+def run(world: str, seed: int, way: str = "both") -> Told:
+    return tell(world, seed, options_of(["--minutes", str(MINUTES), "--fast-paths", way]))
 
 
 def test_every_fast_path_is_taken_and_none_once_they_are_off(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    taken = Counter[str]()
-    for seed, world in RUNS:
-        on, off = (run_seed(seed, MINUTES, fast_paths=way, **world) for way in (True, False))
-        assert on.failures + off.failures == []
-        assert not off.taken
-        taken += on.taken
+    runs = [run(world, seed) for world, seed in RUNS]
     # With a node's own thresholds, short runs of jobs are restored as rows.
     monkeypatch.setattr(fast_paths, "THRESHOLDS", ())
-    report = run_seed(5, MINUTES, regrets=True)
-    assert report.failures == []
-    assert {*taken, *report.taken} == {*fast_paths.PATHS}
+    runs.append(run("undo", 5, "on"))
+    assert [(each.world, each.fast_paths, each.failures) for each in runs if each.failures] == []
+    assert {name for each in runs for name in each.taken} == {*fast_paths.PROBES}
+
+
+def test_the_paths_are_those_of_the_manual() -> None:
+    page = Path(__file__).parents[2] / "docs/understand/architecture.md"
+    section = page.read_text(encoding="utf-8").split("\n## Fast paths")[1].split("\n## ")[0]
+    assert re.findall(r"(?m)^\| \[(.+?)\]", section) == [*fast_paths.PATHS]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("world", ["splits", "regions", "rollout"])
+@pytest.mark.parametrize("seed", range(1, 6))
+def test_nodes_agree_with_their_twins(world: str, seed: int) -> None:
+    assert run(world, seed).failures == []
+
+
+@pytest.mark.nightly
+def test_a_node_that_differs_from_its_twin_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Block, "payloads_of", lambda self, ids: [b"0"] * len(ids))
+    assert "fast paths change the state" in run("splits", 7, "on").failures[0]
+
+
+@pytest.mark.nightly
+def test_a_fast_path_that_ignores_the_setting_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(State, "switch_off_fast_paths", lambda self: None)
+    assert "these were taken: blocks" in run("jobs", 4, "off").failures[0]
 
 
 def test_raft_keeps_its_promises_without_its_fast_path() -> None:
