@@ -312,11 +312,12 @@ class Place(NamedTuple):
     module: str
 
 
-def places() -> Iterator[Place]:
+@cache
+def places() -> tuple[Place, ...]:
     """Lists all routes in the order of `all_rows`, without importing their modules."""
-    for line in Path(__file__).with_name("places.txt").read_text(encoding="utf-8").splitlines():
-        methods, path, module = line.split()
-        yield Place(methods.split(","), path, module)
+    lines = Path(__file__).with_name("places.txt").read_text(encoding="utf-8").splitlines()
+    rows = map(str.split, lines)
+    return tuple(Place(methods.split(","), path, module) for methods, path, module in rows)
 
 
 class EndpointHandler:

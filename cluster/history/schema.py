@@ -236,11 +236,8 @@ def _is_too_old(db: sqlite3.Connection, version: int) -> bool:
 
 def _needed_migrations(db: sqlite3.Connection) -> list[str]:
     """Returns the migrations that the file needs."""
-    return [
-        addition
-        for (table, column), addition in ADDITIONS.items()
-        if column not in _columns(db, table)
-    ]
+    columns = {table: _columns(db, table) for table in {table for table, _ in ADDITIONS}}
+    return [step for (table, column), step in ADDITIONS.items() if column not in columns[table]]
 
 
 def _migrate(db: sqlite3.Connection, steps: list[str]) -> None:

@@ -36,7 +36,8 @@ def check(state: State) -> None:
         _check_job(state, job)
         if job.extra is not None:
             _check_extra(state, job, job.extra)
-    _check_counts(state)
+    live = [*jobs.values()]
+    _check_counts(state, live)
     _check_lock_queues(state)
     _check_holders(state)
     _check_keys(state)
@@ -112,11 +113,11 @@ def _check_lock_queues(state: State) -> None:
     assert not for_jobs, f"locks {for_jobs} belong to nobody"
 
 
-def _check_counts(state: State) -> None:
+def _check_counts(state: State, live: list[Job]) -> None:
     tables = state.tables
     stopping = [row.letter.job for row in tables.stopping.by_job.values()]
-    specs = Counter(id(job.kind) for job in chain(tables.jobs.values(), stopping))
-    counts = Counter((job.kind.spec.queue, job.state) for job in tables.jobs.values())
+    specs = Counter(id(job.kind) for job in chain(live, stopping))
+    counts = Counter((job.kind.spec.queue, job.state) for job in live)
     counts += Counter((job.kind.spec.queue, lifecycle.RUNNING) for job in stopping)
     for spec, row in tables.specs.items():
         assert row.jobs == specs[id(row)] > 0, f"spec {spec.name}: counts {row.jobs}"
@@ -133,17 +134,17 @@ def _check_counts(state: State) -> None:
         assert queue.ready == counts[name, lifecycle.READY], f"queue {name}: ready"
         assert queue.retrying == counts[name, lifecycle.RETRYING], f"queue {name}: retrying"
         assert queue.running == counts[name, lifecycle.RUNNING], f"queue {name}: running"
-    _check_names(state)
+    _check_names(state, live)
     _check_totals(state)
 
 
-def _check_names(state: State) -> None:
+def _check_names(state: State, live: list[Job]) -> None:
     tables = state.tables
     counted = tables.tenants_running
     tables.count_tenants()
     assert counted == tables.tenants_running, "the running counts of tenants are wrong"
     stopping = [row.letter.job for row in tables.stopping.by_job.values()]
-    running = [job for job in tables.jobs.values() if job.state == lifecycle.RUNNING] + stopping
+    running = [job for job in live if job.state == lifecycle.RUNNING] + stopping
     held = Counter(subject for job in running for subject, _ in tables.job_keys.asks(job.id))
     assert held == tables.job_keys.running, "the running counts of keys are wrong"
     taken = reservations_of((job.worker_id, tables.job_keys.wants(job.id)) for job in running)

@@ -34,7 +34,7 @@ def check_schedules(state: State) -> None:
 
 def _check_runs(state: State) -> None:
     alive: dict[str, list[int]] = {}
-    for job in state.tables.jobs.values():
+    for job in state.tables.jobs.entries():
         if job.extra is not None and job.extra.schedule_id:
             alive.setdefault(job.extra.schedule_id, []).append(job.id)
     for job_id, stopping in state.tables.stopping.by_job.items():
