@@ -9,7 +9,7 @@ STAMP  := $(VENV)/.installed
 # The tests of one subject, in every layer: its folders, and its files in other folders.
 ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*' -name 'test_*.py')
 
-.PHONY: help setup demo up lab style check test test-in-process test-e2e quick room nightly sim chaos bench peers docs dist clean
+.PHONY: help setup demo up lab style check test quick room nightly sim chaos bench peers docs dist clean
 
 help:  ## this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 10
@@ -46,33 +46,41 @@ IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/de
 # The profile "ci" makes Hypothesis try the same examples in every run, without deadlines.
 PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest --hypothesis-profile=ci
 
-# These files are named, because collecting all tests to find them would take half a minute.
-WITH_PROCESSES = $(shell grep -rl --include='test_*.py' 'mark\.e2e' tests)
+# The suite is divided into parts, so that each process imports only its own tests. The longest parts
+# come first, and `rest` has every test that no other part names. `make test-api` runs one part.
+TEST_PARTS = e2e sdk api rest conformance dashboard features cluster consensus machine
+TESTS_e2e = tests/e2e
+TESTS_sdk = $(wildcard tests/quorate/test_*.py)
+TESTS_features = $(filter-out %__pycache__,$(patsubst %/.,%,$(wildcard tests/quorate/*/.)))
+TESTS_api = tests/api --ignore=tests/api/dashboard
+TESTS_dashboard = tests/api/dashboard
+TESTS_conformance = tests/conformance tests/contract
+TESTS_cluster = tests/embedded tests/cells tests/backup
+TESTS_consensus = tests/consensus tests/sim
+TESTS_machine = tests/machine tests/actors
+NAMED = $(filter tests/%,$(foreach part,$(filter-out rest,$(TEST_PARTS)),$(TESTS_$(part))))
+TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
 
-# The three parts run side by side, because tests with real processes wait for half of their time.
-# PARTS=1 runs them one after another, which is slower but gives each test more CPU time.
-PARTS ?= 3
+# How many parts run side by side. It exceeds the number of cores, because many tests wait for timers.
+PARTS ?= 4
+SIDE_BY_SIDE = --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync)
+
 test: style  ## make check, and all tests except those of make nightly
-	@echo "Running the checks and the tests. This takes 10 to 16 minutes on two cores."
-	@$(MAKE) --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync) check test-in-process test-e2e
+	@echo "Running the checks and the tests. This takes about ten minutes on two cores."
+	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(TEST_PARTS)) check
 
-# A third worker keeps both cores busy while a test waits for a timeout.
-test-in-process: setup
-	@$(PYTEST) -n 3 -m "not e2e and not nightly" --ignore tests/test_tidy.py
+test-%: setup
+	@echo "make $@"; $(PYTEST) -m "not nightly" $(if $(filter e2e sdk,$*),-n 2 --dist loadfile) $(TESTS_$*)
 
-test-e2e: setup
-	@$(PYTEST) -n 2 -m "e2e and not nightly" $(WITH_PROCESSES)
-
-QUICK = tests/machine tests/actors tests/api tests/consensus
-
-quick: style  ## ruff, and the tests of the main parts, in under three minutes
-	@$(PYTEST) -n 2 -m "not e2e and not nightly" $(QUICK)
+quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in under three minutes
+	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus
 
 room: setup  ## the tests of one subject in every layer, in one process each: make room ROOM=queues
 	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
 
 nightly: setup  ## what takes too long for every day: longer searches, two releases rolled up and down
 	@$(BIN)/python -m pytest -m nightly
+	@FULL_SIZE=1 $(BIN)/python -m pytest -n 2 -m "not nightly" $$(grep -rl --include='test_*.py' 'nightly\.size\|test_properties import' tests)
 	@SEEDS=$(or $(SEEDS),200) $(BIN)/python -m pytest -n 2 tests/sim -m "not nightly"
 
 sim: setup  ## seeded simulations of whole clusters: SEEDS=1000 make sim

@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""The hooks and fixtures that apply to all tests."""
 
 from __future__ import annotations
 
@@ -51,9 +51,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.fixture(autouse=True, scope="module")
-def no_heirlooms() -> Iterator[None]:
-    """So does what a module of tests leaves behind. Whole applications are in a cache of aiohttp's,
-    a thousand of them, and go."""
+def collect_garbage_of_module() -> Iterator[None]:
+    """Frees a test module's garbage and freezes the rest, so that later collections stay cheap.
+    A cache in aiohttp would otherwise keep up to a thousand applications alive."""
     yield
     # It is private there and may be gone one day.
     if (cached := getattr(web_app, "_cached_build_middleware", None)) is not None:
@@ -73,18 +73,16 @@ def quick_starts() -> Iterator[None]:
         yield
 
 
-@pytest.fixture(autouse=True, scope="session")
-def repeatable_examples() -> Iterator[None]:
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems() -> None:
     """Makes Hypothesis try the same examples in every run with the profile "ci". Even with a fixed
-    seed, it mixes in constants from all imported modules, and those depend on the earlier tests."""
-    with pytest.MonkeyPatch.context() as patch:
-        if (hypothesis := sys.modules.get("hypothesis")) and hypothesis.settings().derandomize:
-            with suppress(ImportError, AttributeError):  # Hypothesis may change these internals.
-                from hypothesis.internal.conjecture import providers
-                from hypothesis.internal.constants_ast import Constants
+    seed, it would parse all imported modules and mix in their constants."""
+    if (hypothesis := sys.modules.get("hypothesis")) and hypothesis.settings().derandomize:
+        with suppress(ImportError):  # Hypothesis may change these internals.
+            from hypothesis.internal.conjecture import providers
+            from hypothesis.internal.constants_ast import Constants
 
-                patch.setattr(providers, "_get_local_constants", Constants)
-        yield
+            providers._get_local_constants = Constants
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -1,7 +1,8 @@
-"""Divides the cases of a parametrized test between `make test` and `make nightly`."""
+"""Divides the cases of a test between `make test` and `make nightly`."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from typing import Any
 
@@ -14,3 +15,9 @@ def first(count: int, cases: Iterable[Any]) -> list[Any]:
         case if number < count else pytest.param(case, marks=pytest.mark.nightly)
         for number, case in enumerate(cases)
     ]
+
+
+def size(usual: int, full: int) -> int:
+    """Returns how many seeds or examples a search tries: `full` in `make nightly`, which sets
+    FULL_SIZE, and otherwise `usual`."""
+    return full if os.environ.get("FULL_SIZE") else usual

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from cluster.timerwheel import DUE_MS_MAX, EXACT_SCAN_TIMERS_MAX, MOVED_AT_ONCE, Timer, TimerWheel
+from tests import nightly
 
 DAY_MS = 86_400_000
 YEAR_MS = 365 * DAY_MS
@@ -99,13 +100,13 @@ class WheelAgainstList(RuleBasedStateMachine):
 
 
 WheelAgainstList.TestCase.settings = settings(
-    max_examples=150, stateful_step_count=30, deadline=None
+    max_examples=nightly.size(60, 150), stateful_step_count=30, deadline=None
 )
 TestWheelAgainstList = WheelAgainstList.TestCase
 
 
 @given(st.lists(distances_ms, max_size=60), st.lists(st.integers(0, 2 * DAY_MS), max_size=30))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=nightly.size(60, 150), deadline=None)
 def test_nothing_is_early_and_nothing_is_late(dues: list[int], steps: list[int]) -> None:
     wheel = TimerWheel(NOW_MS)
     for due in dues:

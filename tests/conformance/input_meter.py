@@ -13,7 +13,7 @@ from asyncio import BaseEventLoop
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any
 
 LINES_PER_MS = 10_000  # Roughly what an ordinary machine executes.
@@ -31,7 +31,7 @@ class Meter:
         self.where = ""
         self.peak_bytes = 0
         self._lines_max = lines_max
-        self._counted: dict[CodeType, bool] = {}
+        self._counted: dict[str, bool] = {}  # by file name
         self._total = [0]
 
     def monotonic_ms(self) -> int:
@@ -54,10 +54,10 @@ class Meter:
             if code is TURN:
                 self.lines, began = max(self.lines, total[0] - began), total[0]
                 return None
-            is_counted = counted.get(code)
+            is_counted = counted.get(code.co_filename)
             if is_counted is None:
                 package = str(frame.f_globals.get("__name__")).partition(".")[0]
-                is_counted = counted[code] = package not in NOT_COUNTED
+                is_counted = counted[code.co_filename] = package not in NOT_COUNTED
             if not is_counted:
                 return None
             if total[0] - began > self._lines_max and not self.where:

@@ -279,7 +279,15 @@ class Sweep:
         # Tracing memory makes the longest lists and the deepest recursions take seconds each.
         is_traced = is_large and (self._size.is_deep or not SLOW_TO_TRACE.search(variant.name))
         may_wait = bool(re.search(r"[ /]wait(_seconds)?$", site)) and "moves" not in site
-        reply, faults = await self._measure(request, size if is_traced else 0, may_wait=may_wait)
+        is_moment = bool(re.match(r"\d{4}-", variant.name))
+        is_plain = isinstance(variant.value, str | bool) and not is_moment
+        if is_large or not is_plain or self._size.is_deep:
+            traced_size = size if is_traced else 0
+            reply, faults = await self._measure(request, traced_size, may_wait=may_wait)
+        else:  # Only the deep sweep counts the lines that a short text or a switch costs.
+            self.requests += 1
+            reply = await self._node.send(request, may_wait=may_wait)
+            faults = self._failures(reply)
         for kind, detail in faults:
             report(kind, detail)
         if variant.is_forbidden and reply.is_accepted and b'"validation"' not in reply.body:
@@ -287,9 +295,7 @@ class Sweep:
         if route.method == "GET" or 400 <= reply.status < 500:
             return
         # A write that failed with a 5xx may have been stored all the same.
-        is_moment = bool(re.match(r"\d{4}-", variant.name))
         # Names, choices and switches rarely break a read, so they get the main reads only.
-        is_plain = isinstance(variant.value, str | bool) and not is_moment
         for later in await self._follow_ups(route, request, reply, is_plain=is_plain):
             if is_large and (size >= 10 * LARGE_BYTES or not is_plain):
                 _, faults = await self._measure(later, 0)

@@ -197,7 +197,7 @@ async def test_a_fault_in_a_route_is_found(
 ) -> None:
     async def propose_with_fault(services: Any, command: Any) -> Any:
         if isinstance(command, PutCheckin):
-            fault(command.row.note[:1_000] if kind == HOLDS_LOOP else command.row.note)
+            fault(command.row.note[:750] if kind == HOLDS_LOOP else command.row.note)
         return await propose(services, command)
 
     monkeypatch.setattr(checkins, "propose", propose_with_fault)

@@ -6,6 +6,7 @@ found has to be named in `PLAIN`, as it is in docs/run/access.md.
 
 from __future__ import annotations
 
+import json
 import re
 import sqlite3
 import zlib
@@ -27,6 +28,7 @@ from conformance_site import ENCRYPTED, Caller, Site
 from cluster.actors.payloads import command_encryption
 from cluster.api.access import auth_middleware
 from cluster.machine.published_events import PublishEvent
+from tests import nightly
 
 NAME = "It names something, and the state machine has to compare it."
 NOTE = "Notes are for operators, who may not read payloads."
@@ -57,6 +59,7 @@ NOT_READ: dict[str, str] = {
     "GET /v1/workers/stream": "It is the socket of workers, which a viewer cannot open.",
     "GET /v1/forecast": "It forks the node, and tells of nothing but counts and names.",
 }
+PLACEHOLDER = "mark0000x"
 MARKER = re.compile(rb"mark\d{4}x")
 
 
@@ -67,12 +70,12 @@ async def say_everywhere(caller: Caller, only: str = "") -> tuple[dict[bytes, st
     for route in tenant_writes():
         if only not in route:
             continue
-        for number, field in enumerate(text_fields(route, "")):
+        for field in text_fields(route, PLACEHOLDER):
             place = f"{route} /{'/'.join(map(str, field.pointer))}"
             if field.name in PLAIN and place not in ALWAYS_HIDDEN:
                 continue
             marker = f"mark{next(caller.site.numbers):04}x"
-            body = [*text_fields(route, marker)][number].body
+            body = json.loads(json.dumps(field.body).replace(PLACEHOLDER, marker))
             request = await prepared(route, caller, body)
             if succeeded(answer := await request.send(caller)):
                 places[marker.encode()] = place
@@ -192,7 +195,7 @@ async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, li
     return {place: sorted(paths) for place, paths in sorted(faults.items())}
 
 
-@pytest.mark.parametrize("tenant", ["plaintenant", ENCRYPTED])
+@pytest.mark.parametrize("tenant", nightly.first(1, ["plaintenant", ENCRYPTED]))
 async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant: str) -> None:
     faults = await viewer_faults(site, tenant)
     assert not faults, "\n".join(f"{place} is in {paths}" for place, paths in faults.items())
@@ -205,4 +208,6 @@ async def test_a_planted_answer_that_is_not_redacted_is_found(
         return answer
 
     monkeypatch.setattr(auth_middleware, "without_payloads", as_it_is)
-    assert "POST /v1/schedules /payload" in await viewer_faults(site, "plaintenant", "/schedules")
+    assert "POST /v1/schedules /payload" in await viewer_faults(
+        site, "plaintenant", "POST /v1/schedules"
+    )

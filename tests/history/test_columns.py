@@ -25,11 +25,12 @@ from cluster.history.chunks.column_encodings import (
     pack_rising,
     unpack,
 )
+from tests import nightly
 
 NOW_MS = 1_700_000_000_000
 
 decode = msgspec.msgpack.Decoder(Column).decode  # type: ignore[arg-type]
-few = settings(max_examples=200, deadline=None, derandomize=True)
+few = settings(max_examples=nightly.size(80, 200), deadline=None, derandomize=True)
 
 numbers = st.integers(0, (1 << 63) - 1) | st.integers(NOW_MS, NOW_MS + 9)
 texts = st.sampled_from(("", "send", "resize")) | st.text(max_size=3)

@@ -25,6 +25,7 @@ from cluster.history.transfer.transfer_message import (
 )
 from cluster.machine.durable.step_journal import Function, Record
 from cluster.machine.effects import UNDONE
+from tests import nightly
 
 DAY_MS = 86_400_000
 SEAL = TransferCodec("c1", "a secret of this cluster")
@@ -144,7 +145,7 @@ async def content(history: History) -> list[object]:
     return [list(map(as_dict, rows)), [[r.job_id for r in each] for each in runs], list(told)]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", nightly.first(1, range(3)))
 async def test_a_fresh_history_becomes_equal_to_its_peers(nodes: Nodes, seed: int) -> None:
     entries = rows_of(seed)
     source = await nodes.full("source", entries)

@@ -21,6 +21,7 @@ from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.queue_and_task_controls import SomeQueues
+from tests import nightly
 
 NAMES, QUEUES, TAGS, SCHEDULES = (
     ("send", "resize"),
@@ -140,7 +141,7 @@ def check(store: Store, expected: list[FinishedJob]) -> None:
         assert store.runs(schedule_id, nominal_ms, 1 << 62, 1_000) == wanted
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(0, 100))
 def test_chunks_of_columns_answer_as_single_rows_do(
     lots: list[tuple[dict[str, object], list[int]]], share: int
@@ -163,7 +164,7 @@ def test_chunks_of_columns_answer_as_single_rows_do(
         in_two.close()
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=nightly.size(25, 60), deadline=None, derandomize=True)
 @given(lots, st.integers(1, 60))
 def test_the_buffer_answers_as_the_file_will(
     lots: list[tuple[dict[str, object], list[int]]], before_id: int

@@ -23,10 +23,11 @@ from cluster.machine.jobs.storage.submit_commands import MixedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
+from tests import nightly
 
 BY_CUSTOMER = c.SubmitMixed([MixedGroup(JobSpec("call"), [b"c"] * 30, priorities=b"\1\2\3" * 10)])
 LATER_MS = 90_000
-SEEDS = 12
+SEEDS = nightly.size(4, 12)
 KEY_SETS = [
     KeySet((JobKey("customer", "a"),)),
     KeySet((JobKey("customer", "a"), JobKey("region", "eu"))),

@@ -29,7 +29,7 @@ from cluster.machine.state import State
 from cluster.machine.views import JobFilter
 from tests import nightly
 
-EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
+EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", nightly.size(60, 150)))
 NEVER = 1 << 40
 MAIL = JobSpec("mail")
 WORKER = c.RegisterWorker(WorkerSpec("host", 4, ("*",), ("mail",)))

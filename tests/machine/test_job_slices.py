@@ -27,8 +27,9 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.attempt_cost import PRICE
+from tests import nightly
 
-EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
+EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", nightly.size(60, 150)))
 NEVER = 1 << 40
 WORKERS = (1, 2, 3)
 
@@ -127,7 +128,7 @@ def _check_taken(state: State, taken: list[Job], *, is_looked_at: bool) -> None:
         assert jobs.get(job.id) is job or lifecycle.is_finished(job.state)
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", nightly.first(4, range(12)))
 def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

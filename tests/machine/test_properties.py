@@ -23,8 +23,9 @@ from cluster.history.job_rows_to_records import record_of
 from cluster.machine import invariants
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
+from tests import nightly
 
-EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", "150"))
+EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", nightly.size(60, 150)))
 hunt = settings(
     max_examples=EXAMPLES,
     deadline=None,

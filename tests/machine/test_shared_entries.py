@@ -28,6 +28,7 @@ from cluster.machine.jobs.links.commands import AssignNext, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
+from tests import nightly
 
 Commands = list[c.Command]
 
@@ -122,7 +123,7 @@ def any_move(state: State, rng: random.Random) -> Commands:
     return [each for each in commands if not isinstance(each, OF_THEIR_ENTRY)]
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", nightly.first(3, range(8)))
 @pytest.mark.parametrize("move", [lifecycle_move, any_move])
 def test_reads_do_not_depend_on_how_commands_share_entries(
     alone: Node, shared: Node, move: Any, seed: int

@@ -26,6 +26,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
 from cluster.machine.splits import Split, Splits
 from cluster.machine.state import State
+from tests import nightly
 
 LENGTH = struct.Struct("<I")
 RARE = (
@@ -119,12 +120,12 @@ def test_chunks_may_be_cut_anywhere(sizes: list[int]) -> None:
 
 def test_a_truncated_snapshot_is_refused() -> None:
     data = busy()
-    for end in [*range(0, len(data), 97), *range(len(data) - 40, len(data))]:
+    for end in [*range(0, len(data), nightly.size(397, 97)), *range(len(data) - 40, len(data))]:
         with pytest.raises(ValueError, match="snapshot"):
             snapshot.load([data[:end]])
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=nightly.size(60, 300))
 @given(at=st.integers(0, 1 << 20), value=st.integers(0, 255))
 def test_a_damaged_byte_is_refused_or_harmless(at: int, value: int) -> None:
     """Checksums are the business of consensus; here, nothing but ValueError may come out."""

@@ -28,6 +28,7 @@ from cluster.machine.tables import Job
 from cluster.machine.undo.log import BYTES_MAX, KEPT_MS, Undo
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.schedule_timing_types import Plan, Trigger
+from tests import nightly
 
 FOLLOWING = ("callbacks", "workflows")
 SPEC = JobSpec("write", priority=3)
@@ -79,7 +80,7 @@ def random_state(seed: int) -> State:
 def test_what_is_cancelled_and_undone_is_as_before() -> None:
     """Whatever else there is. Few are left: steps of workflows that were undone, and the like."""
     cancelled = kept = 0
-    for seed in range(30):
+    for seed in range(nightly.size(12, 30)):
         state = random_state(seed)
         undo_id = opened(state)
         before = facts(state)
@@ -116,7 +117,7 @@ def test_the_ends_that_are_undone_are_told_as_they_were(monkeypatch: pytest.Monk
         }  # fmt: skip
 
     statuses = set[str]()
-    for seed in range(30):
+    for seed in range(nightly.size(12, 30)):
         state = random_state(seed)
         undo_id = opened(state)
         with monkeypatch.context() as patched:

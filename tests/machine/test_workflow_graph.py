@@ -136,7 +136,7 @@ def test_what_waits_again_is_looked_at_when_the_level_is_raised() -> None:
     ]  # fmt: skip
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", nightly.first(20, range(60)))
 def test_a_member_that_was_restored_goes_on_as_the_others(seed: int) -> None:
     """Also where time ends pauses and waits, and events are used up."""
     rng = random.Random(seed)

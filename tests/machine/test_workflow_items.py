@@ -26,6 +26,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     outcome_of,
 )
+from tests import nightly
 
 VALUES = (7, "a, ", "]", '"output":[', [], [[1], [1]], {"a": [1, 2]}, None, "", "\u00e9\n", 1.5)
 FIND = StepPlan("find", JobSpec("find"), (b"1",))
@@ -71,7 +72,7 @@ def payloads(level: int, plan: StepPlan, output: bytes, restores_at: int) -> lis
     return [given[job_id] for job_id in sorted(given)]
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", nightly.first(12, range(40)))
 def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import RetryWorkflow, SubmitWorkflow
+from tests import nightly
 
 
 def run(state: State, fails: set[str], rng: random.Random) -> list[tuple[str, str]]:
@@ -33,7 +34,7 @@ def run(state: State, fails: set[str], rng: random.Random) -> list[tuple[str, st
     return order
 
 
-@pytest.mark.parametrize("seed", range(200))
+@pytest.mark.parametrize("seed", nightly.first(60, range(200)))
 def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
     rng = random.Random(seed)
     steps = random_steps(rng)

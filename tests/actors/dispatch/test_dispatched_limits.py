@@ -19,6 +19,7 @@ from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import rate_of
 from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec
+from tests import nightly
 
 WORKER = replace(SPEC, queues=("*",))
 
@@ -122,7 +123,7 @@ async def test_who_waits_for_a_rate_follows_when_it_is_raised(subject: tuple[str
     await rig.resign()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", nightly.first(2, range(6)))
 @virtual
 async def test_every_job_runs_and_no_limit_is_exceeded(seed: int) -> None:
     """Limits change, answers get lost and leaders go while jobs come and end."""

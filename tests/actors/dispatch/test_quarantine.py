@@ -15,6 +15,7 @@ from cluster.actors.dispatch import poison_job_quarantine
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.tables import Job
+from tests import nightly
 
 SLOTS = 16
 RESTART_S = 20.0
@@ -104,7 +105,7 @@ async def all_ended(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("hosts", [1, 3])
-@pytest.mark.parametrize("runs_s", [0.5, 30.0, 300.0])
+@pytest.mark.parametrize("runs_s", nightly.first(2, [0.5, 30.0, 300.0]))
 @pytest.mark.parametrize("kills_after_s", [0.0, 1.0, 12.0])
 @virtual
 async def test_only_the_culprit_is_set_aside(

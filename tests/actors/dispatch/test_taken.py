@@ -22,6 +22,7 @@ from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
 from quorate.testing.simulation.virtual_time_loop import run_virtual
+from tests import nightly
 
 SPEC = WorkerSpec("w", 400, ("default",), ("work", "play"))
 
@@ -127,14 +128,14 @@ def play(seed: int) -> tuple[Any, int]:
 
 
 def test_jobs_without_rows_take_the_same_ways(monkeypatch: pytest.MonkeyPatch) -> None:
-    together = 0
-    for seed in range(60):
+    together, seeds = 0, nightly.size(20, 60)
+    for seed in range(seeds):
         told, count = play(seed)
         together += count
         with monkeypatch.context() as patch:
             patch.setattr(waiting_job_ranges, "taken_of", lambda runs, _: [*TakenJobs(runs)])
             assert play(seed)[0] == told, seed
-    assert together > 60
+    assert together > seeds
 
 
 def test_parts_of_what_was_taken_are_in_order() -> None:

@@ -22,6 +22,7 @@ from cluster.policy.timing import (
 from cluster.policy.timing.catchup import Decision, decide
 from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire.parsing.cron.errors import GaveUp
+from tests import nightly
 
 EVERY_SECOND = Trigger(cron="* * * * * *")
 DAY_MS = 86_400_000
@@ -78,7 +79,7 @@ def test_a_long_stretch_without_runs_takes_few_steps(plan: Plan, after: str, fir
     assert check(plan, "s", at(after), {}) == plan
 
 
-@pytest.mark.parametrize("timezone", ["UTC", "Europe/Berlin", "America/Santiago"])
+@pytest.mark.parametrize("timezone", nightly.first(1, ["America/Santiago", "Europe/Berlin", "UTC"]))
 @pytest.mark.parametrize(
     "fields",
     [

@@ -28,7 +28,7 @@ from cluster.policy.timing import Occurrence, TimingError, local_text, walk
 from quorate.wire.parsing.cron.parse import parse
 from quorate.wire.parsing.cron.zones import zone
 
-SHARDS, AT_NIGHT = 5, 20
+SHARDS, AT_NIGHT = 2, 20
 CASES = 1_000
 STEPS = 4
 DAY_S = 86_400

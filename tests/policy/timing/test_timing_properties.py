@@ -11,6 +11,7 @@ from timing_helpers import DAY_MS, HOUR_MS, NO_CALENDARS
 
 from cluster.policy.timing import Occurrence, TimingError, next_occurrence, walk
 from cluster.schedule_timing_types import Plan, Span, Trigger, Window
+from tests import nightly
 
 PLANS = 120
 STEPS = 12
@@ -58,7 +59,7 @@ def plan_of(rng: Random) -> tuple[Plan, int, dict[str, frozenset[int]]]:
     return plan, after_ms, {"c": holidays}
 
 
-@pytest.mark.parametrize("shard", range(4))
+@pytest.mark.parametrize("shard", nightly.first(2, range(4)))
 def test_occurrences_come_in_order_and_the_same_from_anywhere(shard: int) -> None:
     rng = Random(f"plans {shard}")
     checked = 0
