@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 from bench.flow import Load
 from bench.harness import batch_body
 from chaos.live.processes import ROOT, LocalCluster
-from cluster.api.jobs.write_route_helpers import IN_BULK_PER_S
+from cluster.api.jobs.write_route_helpers import COST_PER_S
 from quorate.resources.backups import LOG
 
 BATCH = 10_000
@@ -82,7 +82,7 @@ class Commands:
         self._round = 0
 
     def all(self) -> list[Command]:
-        mass_s, keyed_s = self._jobs["bulk"] / IN_BULK_PER_S, 2 * KEYED / IN_BULK_PER_S
+        mass_s, keyed_s = self._jobs["bulk"] / COST_PER_S, 2 * KEYED / COST_PER_S
         return [
             Command("scaling", self._scaling),
             Command("workers release", self._release, self._hire),

@@ -64,8 +64,7 @@ def main() -> int:
     settle, data = cluster.main._settle_memory, sys.argv[sys.argv.index("--data") + 1]
 
     for module in (write_route_helpers, undo_routes):
-        for name in ("ROWS_PER_S", "IN_BULK_PER_S"):
-            setattr(module, name, getattr(module, name) * int(os.environ.get("HURRY", "1")))
+        vars(module)["COST_PER_S"] *= int(os.environ.get("HURRY", "1"))
 
     def once_serving() -> None:
         settle()

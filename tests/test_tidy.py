@@ -75,18 +75,36 @@ def test_the_product_imports_no_module_by_an_old_name() -> None:
     assert faults == []
 
 
-def test_only_the_job_storage_reads_the_parts_of_the_job_table() -> None:
-    """The contract for the storage sees imports, but not attributes."""
-    parts = re.compile(
-        r"jobs\.(rows\b(?!\()|apart|blocks|block_of|in_blocks|home_of)|\.(block|slices)\b"
-    )
-    found = [
+# Patterns of what only the job storage may do, each with an example.
+STORAGE_ONLY = {
+    r"jobs\.(rows\b(?!\()|apart|blocks|block_of|in_blocks|home_of)": "tables.jobs.apart",
+    r"\.(block|slices)\b": "entry.block",
+    r"isinstance\(\s*.*,.*\bJob\b": "isinstance(entry, Job)",
+    r"(is|is not|==|!=|<=|case) \{?Job\b": "set(map(type, entries)) == {Job}",
+    r"storage\S* import (\([^)]*|.*)\b(Block|Slice|Span|Run)\b": "storage.table import (\n Block",
+    r"waiting_job_ranges\.(Span|Run)\b": "waiting_job_ranges.Span",
+    r"bulk_fast_paths(?!\.\w+\.before)(\.\w| import| as)": "bulk_fast_paths.cancel.attempt(state)",
+}
+
+
+def outside_the_job_storage(pattern: str) -> list[str]:
+    return [
         name
         for name, path in zip(NAMES, PRODUCT, strict=True)
         if under(name, "cluster") and not under(name, "cluster.machine.jobs.storage")
-        if parts.search(text_of(path))
+        if re.search(pattern, text_of(path))
     ]
-    assert found == []
+
+
+@pytest.mark.parametrize("pattern", STORAGE_ONLY)
+def test_only_the_job_storage_knows_the_form_of_a_job(pattern: str) -> None:
+    """The contracts for the storage see modules, but not names, attributes or type tests."""
+    assert re.search(pattern, STORAGE_ONLY[pattern])
+    assert outside_the_job_storage(pattern) == []
+
+
+def test_only_the_delivery_knows_the_form_of_taken_jobs() -> None:
+    assert outside_the_job_storage("TakenJobs") == ["cluster.actors.dispatch.assignment_delivery"]
 
 
 def test_the_root_script_imports_neither_raft_nor_pickle() -> None:
@@ -235,6 +253,7 @@ FORBIDDEN_IMPORTS = {
     "cluster.insight": "cluster.actors.proposals",
     "cluster.api_server": "quorate.errors",
     "cluster.machine.views": "cluster.machine.jobs.storage.blocks",
+    "cluster.api.errors": "cluster.machine.jobs.storage.bulk_fast_paths",
     "quorate.wire": "quorate.clients",
     "quorate.clients": "quorate.application",
     "quorate.worker": "quorate.contrib",

@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.queues.ready_queues import Entry
 from cluster.machine import invariants
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
@@ -365,7 +365,7 @@ class Queues(Checker):
         return following < len(self._moments_ms) and self._moments_ms[following] < before_ms
 
 
-def _waiting(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
+def _waiting(entries: Iterable[QueueEntry]) -> Iterator[tuple[int, int]]:
     """Each job that may be given out, and when it was due."""
     for entry in entries:
         if entry.state == lifecycle.READY:

@@ -30,8 +30,7 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import assign_and_complete
-from cluster.machine.jobs.storage import blocks, bulk_fast_paths, slices
+from cluster.machine.jobs.storage import blocks, bulk_fast_paths, operations, slices, starting
 from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.jobs.storage.table import single_jobs
 from cluster.machine.state import State
@@ -46,16 +45,16 @@ Probe = tuple[object, str, Callable[[Any], object]]
 # The fast paths of docs/understand/architecture.md, each with a probe for each of its cases.
 PATHS: dict[str, dict[str, Probe]] = {
     "blocks and slices": {
-        "blocks": (bulk_fast_paths, "create", lambda made: len(single_jobs(made)) < len(made)),
+        "blocks": (operations, "create", lambda made: len(single_jobs(made)) < len(made)),
         "slices": (blocks.Block, "start_together", bool),
     },
     "bulk operations": {
         "complete slices": (bulk_fast_paths, "_complete_slices", bool),
         "complete rows": (bulk_fast_paths, "_complete_rows", bool),
-        "cancel blocks": (bulk_fast_paths, "cancel", bool),
-        "cancel rows": (bulk_fast_paths, "cancel_rows", bool),
-        "restore blocks": (bulk_fast_paths, "restore", bool),
-        "restore rows": (bulk_fast_paths, "restore_rows", bool),
+        "cancel blocks": (bulk_fast_paths.cancel, "attempt", bool),
+        "cancel rows": (bulk_fast_paths.cancel_rows, "attempt", bool),
+        "restore blocks": (bulk_fast_paths.restore, "attempt", bool),
+        "restore rows": (bulk_fast_paths.restore_rows, "attempt", bool),
     },
     "immediate dispatch": {
         "assign batches": (ImmediateDispatch, "parts", bool),
@@ -77,7 +76,7 @@ PROBES = {name: probe for cases in PATHS.values() for name, probe in cases.items
 IN_TWIN = ContextVar("in_twin", default=False)  # Only the paths that nodes take are counted.
 THRESHOLDS = (
     (blocks, "BLOCK_JOBS_MIN"), (slices, "SLICE_JOBS_MIN"),
-    (bulk_fast_paths, "BULK_JOBS_MIN"), (assign_and_complete, "BULK_JOBS_MIN"),
+    (bulk_fast_paths, "BULK_JOBS_MIN"), (starting, "SHARE_JOBS_MIN"),
 )  # fmt: skip
 NODE_COMPARED_EVERY = 50  # entries; the log of a split is short
 JOB_SECTIONS = (b"\x92\xa4jobs", b"\x92\xa6blocks")  # How their snapshot records begin.

@@ -266,10 +266,7 @@ class SubscribedEffects:
 def ready_rows(effects: Effects) -> Iterator[Job]:
     """Yield a row for each ready job. Some rows are temporary, so read them immediately."""
     for entry in effects.jobs_ready:
-        if isinstance(entry, Job):
-            yield entry
-        else:
-            yield from map(entry.peek, entry.ids())
+        yield from map(entry.peek, entry.ids())
 
 
 def new_effects() -> Effects:

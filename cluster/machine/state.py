@@ -78,7 +78,7 @@ class State:
         # Within a batch: the cached result of `slots_shared` for each worker.
         self.slotless_ms: dict[int, dict[int, int]] = {}
         self.next_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
-        self.ready_in_bulk: set[int] = set()  # within a batch: see `bulk.ready_alone`
+        self.ready_in_bulk: set[int] = set()  # within a batch: see `operations.ready_alone`
         self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_notify_stopped`
         # Valid within one command, until `lock_handover.arrange`, and only while jobs need locks:
         self.attempts_ended: list[int] = []

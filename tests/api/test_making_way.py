@@ -19,7 +19,7 @@ async def test_others_are_served_between_its_parts(
     rests: list[int] = []
 
     async def rest(_: object, seconds: float, began_ms: int) -> None:
-        rests.append(round(seconds * write_route_helpers.IN_BULK_PER_S))
+        rests.append(round(seconds * write_route_helpers.COST_PER_S))
         await api.submit()
 
     for module in (write_route_helpers, undo_routes):
@@ -71,9 +71,9 @@ async def test_it_rests_only_while_others_are_at_work(api: Api) -> None:
 @pytest.mark.parametrize(
     ("more", "per_s"),
     [
-        ({}, write_route_helpers.IN_BULK_PER_S),
-        ({"keys": {"customer": "c"}}, write_route_helpers.IN_BULK_PER_S / 2),
-        ({"description": "by hand"}, write_route_helpers.ROWS_PER_S),
+        ({}, write_route_helpers.COST_PER_S),
+        ({"keys": {"customer": "c"}}, write_route_helpers.COST_PER_S / 2),
+        ({"description": "by hand"}, write_route_helpers.COST_PER_S / 2),
     ],
 )
 async def test_it_rests_for_longer_after_jobs_that_cost_more(

@@ -64,17 +64,17 @@ def test_many_at_a_time_are_as_one_by_one(
 ) -> None:
     _, ids = _submitted()
     wanted = [job_id for job_id in ids if with_running or job_id not in (2, 3)]
-    monkeypatch.setattr(bulk_fast_paths, "restore", lambda *_: [])  # it leaves other bytes
+    monkeypatch.setattr(bulk_fast_paths.restore, "attempt", lambda *_: None)  # other bytes
     together = _history(wanted, later_ms)
     _one_by_one(monkeypatch)
     assert together == _history(wanted, later_ms)
 
 
 def _one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk_fast_paths, "cancel", lambda *_: False)
-    monkeypatch.setattr(bulk_fast_paths, "cancel_rows", lambda *_: ())
-    monkeypatch.setattr(bulk_fast_paths, "restore", lambda *_: [])
-    monkeypatch.setattr(bulk_fast_paths, "restore_rows", lambda *_: False)
+    monkeypatch.setattr(bulk_fast_paths.cancel, "attempt", lambda *_: None)
+    monkeypatch.setattr(bulk_fast_paths.cancel_rows, "attempt", lambda *_: None)
+    monkeypatch.setattr(bulk_fast_paths.restore, "attempt", lambda *_: None)
+    monkeypatch.setattr(bulk_fast_paths.restore_rows, "attempt", lambda *_: None)
 
 
 class Story:

@@ -13,8 +13,8 @@ from cluster.machine.apply import apply
 from cluster.machine.command_results import Result
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs import assign_and_complete
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
@@ -66,5 +66,5 @@ def book(*commands: c.Command) -> tuple[list[Result], list[FinishedJob], bytes]:
 def test_columns_say_the_same_as_single_jobs(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     together = book(COMMANDS[name])
     assert together[1]
-    monkeypatch.setattr(assign_and_complete, "BULK_JOBS_MIN", 1_000)
+    monkeypatch.setattr(bulk_fast_paths, "BULK_JOBS_MIN", 1_000)
     assert together == book(COMMANDS[name])

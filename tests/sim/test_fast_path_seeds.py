@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from chaos.sim import fast_paths
 from chaos.sim.__main__ import Told, options_of, tell
@@ -66,8 +67,8 @@ def test_raft_keeps_its_promises_without_its_fast_path() -> None:
 
 
 def test_a_fast_path_with_another_outcome_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    cancel = bulk_fast_paths.cancel
+    cancel = bulk_fast_paths.cancel.attempt
     monkeypatch.setattr(
-        bulk_fast_paths, "cancel", lambda s, ids, _, effects: cancel(s, ids, "?", effects)
+        bulk_fast_paths.cancel, "attempt", lambda s, c, e: cancel(s, replace(c, reason="?"), e)
     )
     assert "another outcome" in run_seed(1, MINUTES, regrets=True).failures[0]

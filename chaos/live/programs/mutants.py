@@ -16,9 +16,9 @@ from cluster.machine.base.reducer_registry import REDUCERS, Reducer
 from cluster.machine.command_results import Result
 from cluster.machine.commands import CompleteJobs, CompleteMany, SubmitJobs
 from cluster.machine.effects import Effects
-from cluster.machine.jobs.storage.waiting_job_ranges import Span
+from cluster.machine.jobs.storage.waiting_job_ranges import queued
 from cluster.machine.state import State
-from cluster.machine.tables import Job, JobEntry
+from cluster.machine.tables import JobEntry
 
 MUTANT_VARIABLE = "QUORATE_CHAOS_MUTANT"
 
@@ -52,7 +52,7 @@ def newest_first() -> None:
     """The leader gives out what became ready last."""
 
     def add(lane: Lane, entry: JobEntry) -> None:
-        some = entry if isinstance(entry, Job) else Span.of(entry)
+        some = queued(entry)
         lane.level(entry.kind.spec.priority).appendleft(some)
         lane._jobs += entry.live
 

@@ -30,11 +30,11 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     Place,
     room_of,
 )
-from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.sticky_routing import sticky_value
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.tables import Job, Tables
 from cluster.machine.workers.job_requirements import (
     Amounts,

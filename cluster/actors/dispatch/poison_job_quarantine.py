@@ -29,7 +29,7 @@ from cluster.machine.jobs.ending.worker_gone import (
     lost_workers,
     was_lost_before,
 )
-from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs
+from cluster.machine.jobs.storage.waiting_job_ranges import with_extra
 from cluster.machine.tables import Job, JobEntry, single_jobs
 from cluster.machine.workers.job_requirements import meets_requirements
 from cluster.raft_state import RaftState
@@ -120,11 +120,7 @@ class Quarantine:
             return shares
         others = []
         for session, jobs in shares:
-            if isinstance(jobs, TakenJobs):
-                aside = {}  # These jobs have never started, so they cannot be suspects.
-            else:
-                some = [job for job in jobs if job.extra is not None]
-                aside = {job.id: job for job in some if self._is_held(job)}
+            aside = {job.id: job for job in with_extra(jobs) if self._is_held(job)}
             if not aside:
                 others.append(Share(session, jobs))
                 continue

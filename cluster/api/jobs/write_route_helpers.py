@@ -39,7 +39,7 @@ from cluster.machine.feature_level_support import COMMAND_LEVELS, RELAYS
 from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, counted_key
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
-from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.operations import ROW_COST, cancel_cost
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 IDEMPOTENCY_KEY = Header(
@@ -87,9 +87,9 @@ class AtomicBatchKey(RequestKey):
 NO_KEY = RequestKey()
 NO_ROOM = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
-# Jobs per second that a bulk request may change under full load: 2 % of what two slow cores can do.
-# In a block, a job with keys counts twice.
-ROWS_PER_S, IN_BULK_PER_S = 500, 1_000
+# The work that a bulk request may cause per second under full load, in the unit of `cancel_cost`.
+# This is 2 % of what two slow cores can do.
+COST_PER_S = 1_000
 BULK_TIMEOUT_S = 60.0  # the timeout of clients and forwarding nodes for a bulk request
 _NUMBERED = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
@@ -159,7 +159,8 @@ async def propose_in_parts(
     with one_entry(asked, services.raft.feature_level) as record_audit:
         for start in range(0, len(job_ids), PART_JOBS):
             part = command(job_ids[start : start + PART_JOBS])
-            seconds, began_ms = _turn_s(services, part), services.clock.monotonic_ms()
+            cost = cancel_cost(services.raft.state, part.job_ids) if type(part) is CancelJobs else 0
+            began_ms = services.clock.monotonic_ms()
             try:
                 result = await propose(services, part)
             except (NotLeader, Overloaded, ProblemError):
@@ -169,18 +170,9 @@ async def propose_in_parts(
             record_audit(result.codes)
             codes += result.codes
             if asked:
-                await throttle_bulk(services, seconds or len(result.codes) / ROWS_PER_S, began_ms)
+                cost = cost or ROW_COST * len(result.codes)
+                await throttle_bulk(services, cost / COST_PER_S, began_ms)
     return codes
-
-
-def _turn_s(services: Services, part: Command) -> float:
-    """Returns the seconds to allow under full load for cancelling jobs in bulk.
-    Returns 0 for any other command."""
-    state = services.raft.state
-    if type(part) is not CancelJobs or not bulk_fast_paths.can_cancel(state, part.job_ids):
-        return 0.0
-    keyed = sum(map(state.tables.job_keys.jobs.__contains__, part.job_ids))
-    return (len(part.job_ids) + keyed) / IN_BULK_PER_S
 
 
 async def throttle_bulk(services: Services, seconds: float, began_ms: int) -> None:

@@ -21,15 +21,14 @@ from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, st
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.write_route_helpers import (
     BULK_TIMEOUT_S,
-    IN_BULK_PER_S,
-    ROWS_PER_S,
+    COST_PER_S,
     propose,
     throttle_bulk,
 )
 from cluster.api.undo.begin_undoable_operation import NEEDS, is_own
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.operations import restore_cost
 from cluster.machine.undo.before_image import BeforeImage, ids_in
 from cluster.machine.undo.deleted_schedules import schedule_of
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
@@ -214,9 +213,7 @@ async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
         return 0.0
     before_image = page.before_image() if is_cancelled else None
     completed = await _completed(call, before_image) if before_image else []
-    turn_s = page.jobs / ROWS_PER_S
-    if before_image and bulk_fast_paths.can_restore(services.raft.state, before_image):
-        turn_s = (page.jobs + len(before_image.needs)) / IN_BULK_PER_S
+    turn_s = restore_cost(services.raft.state, page.jobs, before_image) / COST_PER_S
     async with room_for_jobs(services, page.jobs if is_cancelled else 0):
         try:
             await propose(services, Undo(page.undo_id, page.number, completed))

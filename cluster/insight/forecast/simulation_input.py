@@ -25,7 +25,7 @@ from cluster.insight.forecast.model import JobCohort, ModelInput, Running
 from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import Span, all_spans
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, all_spans, part_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job, SpecRow
 
@@ -150,9 +150,9 @@ class _Reader:
         )
         for span in all_spans(self._state):
             if id(span.kind) not in self._left_out:
-                inside = edges[bisect_right(edges, span.at) : bisect_left(edges, span.end)]
-                for start, end in pairwise([span.at, *inside, span.end]):
-                    self._read_span(span.part(range(start, end), 0))
+                inside = edges[bisect_right(edges, span.id) : bisect_left(edges, span.end)]
+                for start, end in pairwise([span.id, *inside, span.end]):
+                    self._read_span(part_of(span, start, end))
 
     # -- jobs ------------------------------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class _Reader:
         elif id(spec) not in self._left_out:
             self._wait(spec, apart, job.id, job.run_at_ms, 1)
 
-    def _read_span(self, span: Span) -> None:
+    def _read_span(self, span: QueueEntry) -> None:
         """Counts a range of jobs that differ at most in their keys. Working by range
         keeps one workflow or lock from forcing a per-job pass over a million others."""
         by_keys: Mapping[KeyRow | None, int] = {None: span.count()}
@@ -218,7 +218,7 @@ class _Reader:
             by_keys = Counter(map(self._keyed.get, span.ids()))
         for row, jobs in by_keys.items():
             if jobs:
-                self._wait(span.kind, self._apart(span.at, row), span.at, span.run_at_ms, jobs)
+                self._wait(span.kind, self._apart(span.id, row), span.id, span.run_at_ms, jobs)
 
     def _wait(self, spec: SpecRow, apart: Apart, job_id: int, due_ms: int, jobs: int) -> None:
         part = self.parts.find(job_id)

@@ -15,7 +15,6 @@ from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_de
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.limits.table import Subject
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 from cluster.machine.time.soon_due_estimate import Kind
 from cluster.policy.dispatch import Facts, may_start
 
@@ -57,17 +56,13 @@ def waiting(ready: ReadyQueues, state: State) -> Steps[list[DemandGroup]]:
 def _by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[DemandGroup]]:
     seen, weights = Counter[KeyRow | None](), Counter[KeyRow | None]()
     for entry in [*islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE)]:
-        if isinstance(entry, Job):
-            row = keyed.get(entry.id)
-            seen[row] += 1
-            weights[row] += 1
-            continue
-        ids = range(entry.at, entry.end, max((entry.end - entry.at) // SAMPLE, 1))
+        ids = range(entry.id, entry.end, max((entry.end - entry.id) // SAMPLE, 1))
         for job_id in ids:
             row = keyed.get(job_id)
             seen[row] += 1
             weights[row] += entry.live / len(ids)  # type: ignore[assignment]
-        yield
+        if len(ids) > 1:
+            yield
     groups, scale = list[DemandGroup](), jobs / (sum(weights.values()) or 1)
     for row, much in weights.items():
         share = much * scale

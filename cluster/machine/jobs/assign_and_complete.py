@@ -14,24 +14,21 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import NONE_REFUSED, PerJob, Rejected, Result, Settled
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.jobs import lifecycle, lock_handover, per_job_cost_totals
-from cluster.machine.jobs.assignment_limit_checks import admission
+from cluster.machine.jobs import lifecycle, per_job_cost_totals
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
 from cluster.machine.jobs.ending.side_data_for_history import finder, take_notes
 from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.storage import bulk_fast_paths
-from cluster.machine.jobs.storage.bulk_fast_paths import BULK_JOBS_MIN, Runs
+from cluster.machine.jobs.storage.running_jobs import Completed
+from cluster.machine.jobs.storage.starting import start_all
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.state import State
-from cluster.machine.tables import Job, SpecRow
-from cluster.machine.time.replicated_timers import OVERDUE, OVERDUE_GRACE_MS
-from cluster.timerwheel import Timer
+from cluster.machine.tables import Job
 
 AT_ONCE = 2_000  # jobs between yields
 LOCKED_AT_ONCE = 250  # jobs between yields while any job needs a lock, which is slower
 
-ASSIGN = lifecycle.transitions("assign")
 COMPLETE = lifecycle.transitions("complete")
 
 
@@ -53,7 +50,7 @@ def assign_jobs(state: State, command: AssignJobs, effects: Effects) -> Result:
     worker, ids = state.tables.workers.get(command.worker_id), command.job_ids
     if worker is None or worker.draining:
         return Rejected.UNKNOWN_WORKER
-    refused = _start_all(state, ids, [command.worker_id] * len(ids), effects)
+    refused = start_all(state, ids, [command.worker_id] * len(ids), effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
@@ -67,7 +64,7 @@ def assign_many(state: State, command: AssignMany, effects: Effects) -> Result:
         takes = [holder not in away for holder in holders]
         left_over = [job_id for job_id, is_taken in zip(ids, takes, strict=True) if not is_taken]
         ids, holders = list(compress(ids, takes)), list(compress(holders, takes))
-    refused = _start_all(state, ids, holders, effects)
+    refused = start_all(state, ids, holders, effects)
     return Settled(left_over + refused) if left_over or refused else NONE_REFUSED
 
 
@@ -76,82 +73,12 @@ def _by_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
     return list(chain.from_iterable(map(repeat, worker_ids, counts)))
 
 
-def _start_all(
-    state: State, ids: Sequence[int], holders: Sequence[int], effects: Effects
-) -> list[int]:
-    """Start the next attempt of each job on its worker in `holders`. Returns the refused job
-    ids."""
-    table, at, watch = state.tables.jobs, 0, _OverdueTimers(state)
-    admit = admission(state)
-    refused: list[int] = []
-    while at < len(ids):
-        job = table.find(ids[at])
-        if not isinstance(job, Job) and job is not None and job.state in ASSIGN:
-            at += bulk_fast_paths.start(
-                state, job, ids, holders, at, admit, watch.timer, refused, effects
-            )
-            continue
-        if (
-            isinstance(job, Job)
-            and job.state in ASSIGN
-            and (admit is None or admit(job.kind, (job.id,), (holders[at],)))
-        ):
-            _start(state, job, holders[at], watch)
-            effects.jobs_assigned.append(job)
-            if state.tables.turns.by_job:
-                lock_handover.start(state, job, effects)
-        else:
-            refused.append(ids[at])
-        at += 1
-    return refused
-
-
-class _OverdueTimers:
-    """One overdue timer for all jobs of an assignment that share a timeout."""
-
-    __slots__ = ("_by_timeout", "_state")
-
-    def __init__(self, state: State) -> None:
-        self._state = state
-        self._by_timeout: dict[int, Timer] = {}
-
-    def timer(self, kind: SpecRow, job_ids: range) -> Timer:
-        timeout_ms, timers = kind.spec.timeout_ms, self._state.timers
-        timer = self._by_timeout.get(timeout_ms)
-        if timer is not None:
-            timers.join(timer, job_ids)
-            return timer
-        due_ms = self._state.now_ms + timeout_ms + OVERDUE_GRACE_MS
-        timer = self._by_timeout[timeout_ms] = timers.add(due_ms, OVERDUE, job_ids)
-        return timer
-
-
-def _start(state: State, job: Job, worker_id: int, watch: _OverdueTimers) -> None:
-    """Begin the next attempt of a job."""
-    job.state = ASSIGN[job.state]
-    if job.id < state.first_own_id and job.attempt < state.attempts_from:
-        job.attempt = state.attempts_from
-    job.attempt += 1
-    job.worker_id = worker_id
-    state.tables.workers[worker_id].running[job.id] = job.attempt
-    job.started_ms = state.now_ms
-    job.timer = watch.timer(job.kind, range(job.id, job.id + 1))
-    queue = job.kind.queue
-    queue.ready -= 1
-    queue.running += 1
-    job.kind.task.running += 1
-    if state.tables.tenants_running:
-        state.tables.count_tenant(job.kind, 1)
-    if job.extra is not None:
-        state.timers.release_expiry(job.extra)
-
-
 @reduces(CompleteJobs)
 def complete_jobs(state: State, command: CompleteJobs, effects: Effects) -> Result | Steps[Result]:
     holders = [command.worker_id] * len(command.job_ids)
     if len(holders) > AT_ONCE:
         return _complete_in_steps(state, command, holders, effects)
-    return _completed(command, _complete(state, command, holders, effects))
+    return _completed(command, _record_completions(state, command, holders, effects))
 
 
 @reduces(CompleteMany)
@@ -159,7 +86,7 @@ def complete_many(state: State, command: CompleteMany, effects: Effects) -> Resu
     holders = _by_job(command.worker_ids, command.counts)
     if len(holders) > AT_ONCE:
         return _complete_in_steps(state, command, holders, effects)
-    return _completed(command, _complete(state, command, holders, effects))
+    return _completed(command, _record_completions(state, command, holders, effects))
 
 
 def _completed(command: CompleteJobs | CompleteMany, refused: list[int]) -> Result:
@@ -186,20 +113,15 @@ def _complete_in_steps(
             0, command.job_ids[some], command.attempts[some],
             command.outputs and command.outputs[some], command.logs and command.logs[some],
         )  # fmt: skip
-        refused += [start + at for at in _complete(state, part, holders[some], effects)]
+        refused += [start + at for at in _record_completions(state, part, holders[some], effects)]
     return _completed(command, refused)
 
 
+@bulk_fast_paths.complete.before
 def _complete(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
-) -> list[int]:
-    """Record successful attempts, reported by the workers in `holders`. Returns the refused
-    indexes."""
-    if len(holders) >= BULK_JOBS_MIN and (
-        many := bulk_fast_paths.complete(state, command, holders, effects)
-    ):
-        _record_completions(state, *many, effects)
-        return []
+) -> Completed:
+    """Remove the jobs whose success the workers in `holders` report, and announce their ends."""
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
     live, workers = tables.jobs, tables.workers
     outputs, logs, needs_of = command.outputs, command.logs, finder(tables)
@@ -245,15 +167,15 @@ def _complete(
     runs = [(kind, timer, len(list(run))) for (kind, timer), run in shared]
     if workers.rates or tables.spending:
         per_job_cost_totals.complete(tables, finished, len(done))
-    _record_completions(state, done, {job.id for job in done}, runs, effects)
-    return refused
+    return done, {job.id for job in done}, runs, refused
 
 
 def _record_completions(
-    state: State, jobs: list[Job], ids: set[int], runs: Runs, effects: Effects
-) -> None:
-    """Clean up the side tables of completed jobs, and update the counters once per run of similar
-    jobs."""
+    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+) -> list[int]:
+    """Complete jobs, clean up their side tables, and update the counters once per run of similar
+    jobs. Returns the refused indexes."""
+    jobs, ids, runs, refused = _complete(state, command, holders, effects)
     tables = state.tables
     if has_any(tables.job_notes.by_job, ids):
         take_notes(tables, effects.jobs_finished, len(jobs))
@@ -278,3 +200,4 @@ def _record_completions(
         state.totals.completed += count
         if not kind.jobs:
             tables.forget_spec(kind)
+    return refused

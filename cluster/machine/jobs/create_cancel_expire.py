@@ -12,7 +12,7 @@ from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import HOLDS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
-from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage import operations
 from cluster.machine.jobs.storage.submit_commands import MixedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -46,13 +46,13 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
         tables.jobs.add(row)
         made.append(row)
     else:
-        made = bulk_fast_paths.create(
+        made = operations.create(
             state, Job(first, kind, b"", waiting, now_ms, due_ms), group.payloads, effects
         )
     if is_due:
         effects.jobs_ready += made
     else:
-        bulk_fast_paths.delay(state, due_ms, made)
+        operations.delay(state, due_ms, made)
     if group.expires_at_ms or group.deadline_ms:
         attach_time_limits(state, group.expires_at_ms, group.deadline_ms, made, ids)
     return ids
@@ -81,7 +81,7 @@ def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects)
         for kind in kinds.values():
             effects.jobs_ready += [job for job in rows if job.kind is kind]
     else:
-        bulk_fast_paths.delay(state, due_ms, rows)
+        operations.delay(state, due_ms, rows)
     if group.expires_at_ms or group.deadline_ms:
         attach_time_limits(state, group.expires_at_ms, group.deadline_ms, rows, ids)
     return ids

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
@@ -160,31 +162,41 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
         if start:
             yield
         some = command.job_ids[start : start + CANCELLED_AT_ONCE]
-        if bulk_fast_paths.cancel(state, some, command.reason, effects):
-            codes += [0] * len(some)
-            continue
-        rows = state.own_all(some)
-        has_begun = _begun(rows) if command.only_pending else ()
-        cleaning = _cleaning_up(state, some)
-        calls = _calls_to_stop(state, some)
-        cleaning |= calls
-        if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
-            live = {row.id: row for row in rows if row is not None and row.id not in has_begun}
-            yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
-        if not cleaning and bulk_fast_paths.cancel_rows(state, rows, command.reason, effects):
-            codes += [0] * len(rows)
-            continue
-        for job_id, job in zip(some, rows, strict=True):
-            if job is None or lifecycle.is_finished(job.state):
-                known = 0 < job_id < state.next_job_id
-                codes.append(int(Rejected.FINISHED if known else Rejected.UNKNOWN_JOB))
-                continue
-            if job_id in has_begun:
-                codes.append(int(Rejected.NOT_READY))
-                continue
-            if job_id in calls and not cleans_up(state, job_id):
-                ask_to_stop(state, job, effects)
-            elif job_id not in cleaning or not begin_clean_up(state, job, command.reason, effects):
-                cancel_one(state, job, command.reason, effects)
-            codes.append(0)
+        codes += yield from _cancel(state, replace(command, job_ids=some), effects)
     return PerJob(codes)
+
+
+@bulk_fast_paths.cancel.before_steps
+def _cancel(state: State, command: CancelJobs, effects: Effects) -> Steps[list[int]]:
+    """Record jobs in the undo log and cancel them. Return a result code for each job."""
+    ids, undo_log = command.job_ids, state.tables.undo_log
+    jobs = state.own_all(ids)
+    cleaning = _cleaning_up(state, ids) | _calls_to_stop(state, ids)
+    if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
+        has_begun = _begun(jobs) if command.only_pending else ()
+        live = {job.id: job for job in jobs if job is not None and job.id not in has_begun}
+        yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
+    return _cancel_rows(state, command, jobs, cleaning, effects)
+
+
+@bulk_fast_paths.cancel_rows.before
+def _cancel_rows(
+    state: State, command: CancelJobs, jobs: list[Job | None], cleaning: set[int], effects: Effects
+) -> list[int]:
+    """Cancel the command's jobs. Those in `cleaning` must first clean up or report."""
+    codes, calls = list[int](), _calls_to_stop(state, sorted(cleaning))
+    has_begun = _begun(jobs) if command.only_pending else ()
+    for job_id, job in zip(command.job_ids, jobs, strict=True):
+        if job is None or lifecycle.is_finished(job.state):
+            known = 0 < job_id < state.next_job_id
+            codes.append(int(Rejected.FINISHED if known else Rejected.UNKNOWN_JOB))
+            continue
+        if job_id in has_begun:
+            codes.append(int(Rejected.NOT_READY))
+            continue
+        if job_id in calls and not cleans_up(state, job_id):
+            ask_to_stop(state, job, effects)
+        elif job_id not in cleaning or not begin_clean_up(state, job, command.reason, effects):
+            cancel_one(state, job, command.reason, effects)
+        codes.append(0)
+    return codes

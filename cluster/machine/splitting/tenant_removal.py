@@ -29,13 +29,12 @@ from cluster.machine.hooks import Hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.has_side_table_entries import have_side_data
 from cluster.machine.jobs.keys.outbox_deduplication import Relays
-from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage import operations
 from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.schedules.definition_reducers import delete_schedule
 from cluster.machine.splitting.cross_tenant_references import queue_of, queues_of
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 from cluster.machine.task_declarations import Declarations
 from cluster.machine.templates import Templates
 from cluster.machine.undo.deleted_tenant_cleanup import remove_queues
@@ -122,12 +121,7 @@ class Removal:
         queues = {name for name in tables.queues if self._goes(name)}
         for entry in [each for each in tables.jobs.entries() if each.kind.spec.queue in queues]:
             state.totals.skipped += entry.live
-            if isinstance(entry, Job):
-                tables.jobs.remove(entry.id)
-                self._release(entry, entry.state)
-                yield
-                continue
-            ids = bulk_fast_paths.discard(state, entry)
+            ids = operations.discard(state, entry)
             for job_id in ids if have_side_data(tables, ids) else ():
                 self._drop_side_data(job_id)
                 yield
@@ -135,7 +129,8 @@ class Removal:
         for row in [*tables.stopping.by_job.values()]:
             if row.letter.job.kind.spec.queue in queues:
                 tables.stopping.drop(row)
-                self._release(row.letter.job, lifecycle.RUNNING)
+                operations.release(state, row.letter.job, lifecycle.RUNNING)
+                self._drop_side_data(row.letter.job.id)
             yield
         for queue in [name for name in tables.dead.by_queue if self._goes(name)]:
             for job_id in [*tables.dead.by_queue[queue]]:
@@ -147,18 +142,6 @@ class Removal:
             assert idle is not None
             del idle[name], tables.queues[name]
         state.attempts_ended = []
-
-    def _release(self, job: Job, counted_as: int) -> None:
-        state, tables = self._state, self._tables
-        if counted_as == lifecycle.RUNNING:
-            state.leave_worker(job)
-        state.timers.release(job)
-        if job.extra is not None:
-            state.timers.release_extra(job.extra)
-            tables.drop_run(job.extra.schedule_id, job.id)
-        tables.count(job, counted_as, -1)
-        tables.release_spec(job.kind)
-        self._drop_side_data(job.id)
 
     def _drop_side_data(self, job_id: int) -> None:
         tables = self._tables

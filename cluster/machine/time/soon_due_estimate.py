@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple, cast
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, asks_of
-from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE, SCHEDULE, TimerGroup
+from cluster.machine.time.replicated_timers import SCHEDULE, TimerGroup
 from cluster.machine.workers.job_requirements import Wants
 
 if TYPE_CHECKING:
@@ -56,14 +56,9 @@ def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind
     if group.kind == SCHEDULE:
         for schedule_id in group.members:
             yield from _runs(state, str(schedule_id), until_ms)
-    elif group.kind == BLOCK_DUE:
-        for entry in tables.jobs.due_in_bulk(group.members):
-            yield Kind.of(entry.kind.lane, tables.job_keys.jobs.get(entry.id)), entry.live
-    elif group.kind == DUE:
-        some = cast(Sequence[int], group.members)[:SCANNED_MAX]
-        first = next(iter(tables.jobs.rows_of(some)), None)
-        if first is not None:
-            yield Kind.of(first.kind.lane, tables.job_keys.jobs.get(first.id)), group.live
+    else:
+        for entry, jobs in tables.jobs.sample_due(group, SCANNED_MAX):
+            yield Kind.of(entry.kind.lane, tables.job_keys.jobs.get(entry.id)), jobs
 
 
 def _runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from cluster.machine.base.feature_levels import RELAYS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
-from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage import operations
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, ScheduleRow
 from cluster.machine.time.correct_one_timestamp import Shift, is_named, set_extra_back
@@ -198,7 +198,7 @@ class TimerWheelBuilder:
                 backfill.timer = self._timers.add(backfill.next_ms, BACKFILL, [row.id])
 
     def arm(self) -> None:
-        bulk_fast_paths.rearm(self._state)
+        operations.rearm(self._state)
         for (kind, due_ms), jobs in self._by_time.items():
             timer = self._timers.add(due_ms, kind, [job.id for job in jobs])
             for job in jobs:

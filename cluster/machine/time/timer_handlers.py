@@ -22,7 +22,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     due_now,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forget_keys
-from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.operations import DUE_HANDLERS
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import table as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
@@ -31,9 +31,7 @@ from cluster.machine.schedules.overlap import stop_overdue, ticks_due
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
-    BLOCK_DUE,
     DEADLINE,
-    DUE,
     EXPIRE,
     KEYS,
     OVERDUE,
@@ -44,7 +42,6 @@ from cluster.machine.undo.log import PREFIX as UNDO
 from cluster.machine.workflows.event_delivery import expire_wait
 from cluster.machine.workflows.table import AWAITED
 
-WAKE = lifecycle.transitions("due")
 EXPIRED = lifecycle.transitions("expire")
 EXPIRED_AT_ONCE = 100  # keys between yields; each may start a workflow step
 
@@ -98,28 +95,6 @@ def _schedules_due(state: State, due_ms: int, members: list[str], effects: Effec
             effects.schedules_due.append((schedule_id, due_ms))
 
 
-def _jobs_due(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    """Make due jobs ready. This inlines `State.make_ready`, because a million jobs may be due at
-    midnight and the node sends no heartbeat meanwhile."""
-    jobs, ready = state.tables.jobs, effects.jobs_ready
-    for job_id in members:
-        job = jobs.row(job_id)
-        if job is None or job.state not in WAKE:
-            continue
-        timer = job.timer
-        if timer is None or timer.due_ms != due_ms:
-            continue
-        queue = job.kind.queue
-        if job.state == lifecycle.SCHEDULED:
-            queue.scheduled -= 1
-        else:
-            queue.retrying -= 1
-        queue.ready += 1
-        job.timer = None
-        job.state = WAKE[job.state]
-        ready.append(job)
-
-
 def _jobs_overdue(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
     """Report attempts that have exceeded their timeout. The leader decides what happens to them."""
     for job_id in members:
@@ -162,8 +137,7 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
 
 
 _TIMERS: dict[int, Callable[[State, int, list[Any], Effects], Steps[None] | None]] = {
-    BLOCK_DUE: bulk_fast_paths.make_ready,
-    DUE: _jobs_due,
+    **DUE_HANDLERS,
     OVERDUE: _jobs_overdue,
     EXPIRE: _jobs_expired,
     DEADLINE: _jobs_deadline,

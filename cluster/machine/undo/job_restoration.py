@@ -26,7 +26,7 @@ from cluster.machine.jobs.per_job_cost_totals import with_spent
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.time.correct_one_timestamp import is_named, unnamed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
-from cluster.machine.undo.before_image import SKIPPED, due_again_ms
+from cluster.machine.undo.before_image import SKIPPED, BeforeImage, due_again_ms
 from cluster.machine.undo.deleted_schedules import return_schedule
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.undo.unrestorable_reasons import (
@@ -83,37 +83,22 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
     before_image = page.before_image()
     if page.kind == "cancelled":
         effects.jobs_returning = effects.jobs_returning.union(before_image.letters.jobs.ids)
-        if ids := bulk_fast_paths.restore(state, before_image, effects):
-            log.count_undone(page.undo_id, len(ids))
-            return Undone(ids, [0] * len(ids))
+    return (yield from _restore_page(state, command, page, before_image, effects))
+
+
+@bulk_fast_paths.restore.before_steps
+def _restore_page(
+    state: State, command: Undo, page: UndoPage, before_image: BeforeImage, effects: Effects
+) -> Steps[Undone]:
+    """Restore the jobs of a page. Jobs that cannot be restored yet stay in the undo log."""
+    log = state.tables[UndoLog]
     side_data = SideData.of(state, page, before_image, command.completed)
-    return (yield from _one_by_one(state, page, side_data, effects))
-
-
-def _one_by_one(
-    state: State, page: UndoPage, side_data: SideData, effects: Effects
-) -> Steps[Result]:
-    log, before_image, restorer = (
-        state.tables[UndoLog],
-        side_data.before_image,
-        _RESTORERS[page.kind],
-    )
-    codes, letters = dict[int, int](), sorted(before_image.jobs(), key=lambda letter: letter.job.id)
-    if restorer is _revert_replay and state.level >= BILLS:
+    letters = sorted(before_image.jobs(), key=lambda letter: letter.job.id)
+    if _RESTORERS[page.kind] is _revert_replay and state.level >= BILLS:
         gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
         if gone:
             side_data.cancelled.update((yield from log.cancelled(gone)))
-    if restorer is _restore_cancelled and bulk_fast_paths.restore_rows(
-        state, before_image, letters, effects
-    ):
-        codes, letters = {letter.job.id: 0 for letter in letters}, []
-    for letter in letters:
-        codes[letter.job.id] = int(restorer(state, letter, side_data, effects) or 0)
-        if side_data.needless:
-            yield from _stop_followers(state, side_data.needless, effects)
-            side_data.needless.clear()
-        if len(codes) % AT_ONCE == 0:
-            yield
+    codes = yield from _restore_jobs(state, page, letters, side_data, effects)
     _report_undone(page, codes, effects)
     left = {job_id for job_id, code in codes.items() if code in NOT_YET}
     undone = [*codes.values()].count(0)
@@ -121,6 +106,22 @@ def _one_by_one(
     if left:
         log.put_back(page, before_image, left)
     return _result_of(log, page, codes | dict.fromkeys(side_data.begun, int(Rejected.NOT_READY)))
+
+
+@bulk_fast_paths.restore_rows.before_steps
+def _restore_jobs(
+    state: State, page: UndoPage, letters: list[DeadJob], side_data: SideData, effects: Effects
+) -> Steps[dict[int, int]]:
+    """Restore each job, and return the result codes by job id."""
+    codes, restorer = dict[int, int](), _RESTORERS[page.kind]
+    for letter in letters:
+        codes[letter.job.id] = int(restorer(state, letter, side_data, effects) or 0)
+        if side_data.needless:
+            yield from _stop_followers(state, side_data.needless, effects)
+            side_data.needless.clear()
+        if len(codes) % AT_ONCE == 0:
+            yield
+    return codes
 
 
 def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:

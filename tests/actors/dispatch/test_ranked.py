@@ -12,9 +12,10 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
-from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 MINUTE_MS = 60_000
@@ -152,3 +153,20 @@ def test_a_worker_keeps_no_lane_that_is_empty_and_hears_when_it_is_not() -> None
         assert served.begin_round()
         assert [job.id for job in served.take(9)] == [first, first + 1, first + 2]
         assert not served.begin_round() and not served._volatile
+
+
+@pytest.mark.parametrize("count", [3, 30], ids=["rows", "a block"])
+def test_jobs_with_the_same_deadline_start_in_the_order_of_submission(count: int) -> None:
+    node = Node()
+    node.tell(SetLimit("queue", "default", by_deadline=True))
+    node.submit(count, deadline_ms=30 * MINUTE_MS)
+    node.submit(1, deadline_ms=30 * MINUTE_MS)
+    assert node.take() == [*range(1, count + 2)]
+
+
+@pytest.mark.parametrize("count", [3, 30], ids=["rows", "a block"])
+def test_a_job_that_was_made_less_urgent_has_its_whole_batch_before_it(count: int) -> None:
+    node = Node()
+    node.submit(count)
+    node.tell(ChangeJob(2, JobChanges(priority=9)))
+    assert node.ready.before(node.state.tables.jobs[2]) == count - 1

@@ -15,7 +15,7 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
     PLAIN_AT_ONCE,
     Arrivals,
 )
-from cluster.actors.dispatch.queues.ready_queues import KEPT_MIN, Entry, Lane, ReadyQueues
+from cluster.actors.dispatch.queues.ready_queues import KEPT_MIN, Lane, ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Settled
@@ -24,7 +24,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyJobs, KeySet, KeyUsage
 from cluster.machine.jobs.storage import blocks
-from cluster.machine.jobs.storage.waiting_job_ranges import Span
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, Span
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -327,10 +327,10 @@ def taken_apart(ready: ReadyQueues) -> list[int]:
     )
 
 
-def ids_of(entry: Entry) -> list[int]:
+def ids_of(entry: QueueEntry) -> list[int]:
     if isinstance(entry, Job):
         return [entry.id] * (entry.state == lifecycle.READY)
-    return [job_id for job_id in entry.block.ids() if job_id >= entry.at]
+    return [job_id for job_id in entry.block.ids() if job_id >= entry.id]
 
 
 def play(node: Node, kind: str, a: int, b: int) -> list[Effects]:  # noqa: PLR0912 - one per step

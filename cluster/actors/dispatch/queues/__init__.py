@@ -3,7 +3,7 @@
 `ReadyQueues` is a projection that can always be rebuilt from the state. Its terms:
 
 * A *lane* holds the ready jobs of one queue and task, with one FIFO (*level*) per priority.
-* A *span* stands for similar jobs with consecutive ids, without a row for each.
+* An *entry* (`QueueEntry`) stands for one job, or for similar jobs with consecutive ids.
 * A `KeyedLane` holds jobs with keys. A *line* holds those of its jobs that have the same keys.
 * An entry whose job is no longer ready is *stale*, and is dropped lazily.
 """

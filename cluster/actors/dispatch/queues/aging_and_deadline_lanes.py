@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from sortedcontainers import SortedKeyList
 
-from cluster.actors.dispatch.queues.lanes import READY, Entry, HeadKey, Lane
-from cluster.machine.jobs.storage.waiting_job_ranges import Span
+from cluster.actors.dispatch.queues.lanes import Lane
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, queued
 from cluster.machine.tables import Job, JobEntry
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class Order(NamedTuple):
     by_deadline: bool = False
 
 
-def deadline_ms(entry: Entry) -> int:
+def deadline_ms(entry: QueueEntry) -> int:
     """Return the earlier of the job's expiry time and its deadline, or 0 if it has neither."""
     extra = entry.extra
     if extra is None:
@@ -43,35 +43,35 @@ class DeadlineQueue:
     def __init__(self) -> None:
         self._sorted: Any = SortedKeyList(key=_by_deadline)
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: QueueEntry) -> None:
         self._sorted.add(entry)
 
-    def extend(self, entries: Iterable[Entry]) -> None:
+    def extend(self, entries: Iterable[QueueEntry]) -> None:
         self._sorted.update(entries)
 
-    def popleft(self) -> Entry:
-        first: Entry = self._sorted.pop(0)
+    def popleft(self) -> QueueEntry:
+        first: QueueEntry = self._sorted.pop(0)
         return first
 
     def clear(self) -> None:
         self._sorted.clear()
 
-    def __getitem__(self, at: int) -> Entry:
-        entry: Entry = self._sorted[at]
+    def __getitem__(self, at: int) -> QueueEntry:
+        entry: QueueEntry = self._sorted[at]
         return entry
 
-    def __iter__(self) -> Iterator[Entry]:
-        entries: Iterator[Entry] = iter(self._sorted)
+    def __iter__(self) -> Iterator[QueueEntry]:
+        entries: Iterator[QueueEntry] = iter(self._sorted)
         return entries
 
     def __len__(self) -> int:
         return len(self._sorted)
 
 
-def _by_deadline(entry: Entry) -> tuple[int, bool, int]:
-    """Return the sort key. A span's remainder keeps its position, behind its jobs that were put
-    back."""
-    return deadline_ms(entry), isinstance(entry, Span), entry.id
+def _by_deadline(entry: QueueEntry) -> tuple[int, int]:
+    """Return the sort key. Taking jobs does not change `end`, so the remainder of an entry keeps
+    its position, behind its jobs that were put back."""
+    return deadline_ms(entry), entry.end
 
 
 class RankedLane(Lane):
@@ -83,42 +83,42 @@ class RankedLane(Lane):
         super().__init__(queue, name)
         self.order = order
         self._held = held
-        self._best: deque[Entry] = deque()  # The level of the job that `head` found.
+        self._best: deque[QueueEntry] = deque()  # The level of the job that `head` found.
 
-    def level(self, priority: float) -> deque[Entry]:
+    def level(self, priority: float) -> deque[QueueEntry]:
         for known, entries in self.levels:
             if known == priority and not isinstance(entries, DeadlineQueue):
                 return entries
         return self._new_level(priority, deque())
 
-    def enter(self, job: Job) -> bool:
+    def enter(self, job: QueueEntry) -> bool:
         return False  # Resuming functions follow the same order as other jobs.
 
-    def _new_level(self, priority: float, entries: deque[Entry]) -> deque[Entry]:
+    def _new_level(self, priority: float, entries: deque[QueueEntry]) -> deque[QueueEntry]:
         self.levels.append((priority, entries))
         self.levels.sort(key=itemgetter(0))
         return entries
 
-    def _place_of(self, priority: float, entry: Entry) -> deque[Entry]:
+    def _place_of(self, priority: float, entry: QueueEntry) -> deque[QueueEntry]:
         if not self.order.by_deadline or not deadline_ms(entry):
             return self.level(priority)
         for known, entries in self.levels:
             if known == priority and isinstance(entries, DeadlineQueue):
                 return entries
-        return self._new_level(priority, cast("deque[Entry]", DeadlineQueue()))
+        return self._new_level(priority, cast("deque[QueueEntry]", DeadlineQueue()))
 
-    def add(self, entry: JobEntry | Span) -> None:
-        some = entry if isinstance(entry, Job) else Span.of(entry)
+    def add(self, entry: JobEntry | QueueEntry) -> None:
+        some = queued(entry)
         if self.news is not None and not self._jobs:
             self.news.append(self)
         self._place_of(some.kind.spec.priority, some).append(some)
         self._jobs += some.live
 
-    def add_all(self, priority: float, entries: Sequence[JobEntry | Span]) -> None:
+    def add_all(self, priority: float, entries: Sequence[JobEntry | QueueEntry]) -> None:
         for entry in entries:
             self.add(entry)
 
-    def insert(self, priority: int, returning: Sequence[Entry]) -> None:
+    def insert(self, priority: int, returning: Sequence[QueueEntry]) -> None:
         in_order = []
         for entry in returning:
             if self.order.by_deadline and deadline_ms(entry):
@@ -139,7 +139,7 @@ class RankedLane(Lane):
 
     # -- whose turn it is ------------------------------------------------------------------------
 
-    def _rank(self, priority: float, entry: Entry, job_id: int) -> HeadKey:
+    def _rank(self, priority: float, entry: QueueEntry, job_id: int) -> HeadKey:
         due_ms = entry.run_at_ms
         if self.order.aging_ms:
             waited_ms = max(self._held.now_ms - due_ms, 0)
@@ -148,14 +148,13 @@ class RankedLane(Lane):
             due_ms = dated_ms - DATED_FIRST_MS
         return priority, due_ms, job_id
 
-    def _ranks(self) -> list[tuple[HeadKey, deque[Entry]]]:
+    def _ranks(self) -> list[tuple[HeadKey, deque[QueueEntry]]]:
         """Return the sort key of the first job of each level, with the entries of that level."""
         found = []
         for priority, entries in self.levels:
             while entries:
                 entry = entries[0]
-                first = entry.head() if isinstance(entry, Span) else entry.id
-                if first and (isinstance(entry, Span) or entry.state == READY):
+                if first := entry.head():
                     found.append((self._rank(priority, entry, first), entries))
                     break
                 self._drop_first(entries)
@@ -180,11 +179,11 @@ class RankedLane(Lane):
                     break
                 rivals.append(bound)
             entry = entries[0]
-            if isinstance(entry, Job):
-                taken.append(entry)
+            if entry.live == 1:
                 self._drop_first(entries)
+                taken += entry.take(1, head[2] + 1)
                 continue
-            # The jobs of a span differ in rank only by id.
+            # The jobs of an entry differ in rank only by id.
             below = min([rank[2] for rank in rivals if rank[:2] == head[:2]], default=entry.end)
             run = entry.take(count - len(taken), max(below, head[2] + 1))
             taken += run
@@ -202,15 +201,15 @@ class RankedLane(Lane):
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
         return (head[2],)  # The next job may be in another level.
 
-    def first_level(self, priority: float) -> deque[Entry]:
+    def first_level(self, priority: float) -> deque[QueueEntry]:
         return self._best
 
-    def at_of(self, priority: float, entries: deque[Entry], job: Job) -> int:
+    def at_of(self, priority: float, entries: deque[QueueEntry], job: Job) -> int:
         """Return how many entries of a priority level come before this job."""
         own = self._rank(job.kind.spec.priority, job, job.id)
 
-        def rank(entry: Entry) -> HeadKey:
-            return self._rank(priority, entry, entry.at if isinstance(entry, Span) else entry.id)
+        def rank(entry: QueueEntry) -> HeadKey:
+            return self._rank(priority, entry, entry.id)
 
         return bisect_left(entries, own, key=rank)
 

@@ -11,10 +11,9 @@ from heapq import heapify, heappop, heapreplace
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from cluster.actors.dispatch.queues.lanes import HeadKey
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine.effects import Finished
-from cluster.machine.jobs.storage.waiting_job_ranges import ids_of, joined
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of, joined
 from cluster.machine.tables import Job
 from cluster.policy.dispatch.fair_sharing import Shares
 

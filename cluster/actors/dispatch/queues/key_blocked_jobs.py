@@ -12,9 +12,10 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order
-from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
+from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, KeyUsage
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.limits.table import Subject
 from cluster.policy.dispatch.fair_sharing import Shares
 

@@ -18,11 +18,11 @@ from cluster.actors.dispatch.queues.key_blocked_jobs import (
     KeyQueue,
     turn_numbers,
 )
-from cluster.actors.dispatch.queues.lanes import Entry, HeadKey, Lane, due_ms
+from cluster.actors.dispatch.queues.lanes import Lane, due_ms
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import jobs_before, stands_in
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import Span, ids_of
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, ids_of
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import Wants
 from cluster.schedule_timing_types import COUNT_MAX
@@ -103,7 +103,7 @@ class KeyedLane:
         if self.wants is not None and self._held.placed_news is not None:
             self._held.placed_news[self] = None
 
-    def add(self, entry: Job | Span) -> None:
+    def add(self, entry: QueueEntry) -> None:
         self._notify_placement()
         if self._shared is None or self._new:
             self._new.add(entry)
@@ -120,28 +120,23 @@ class KeyedLane:
             self._line_up(self._new.move_first(head[0], head[2] + self._held.scan_budget))
         return True
 
-    def _line_up(self, entry: Job | Span) -> None:
+    def _line_up(self, entry: QueueEntry) -> None:
         """Append each job of the entry to the line for its keys."""
-        if isinstance(entry, Job):
-            self._held.scan_budget -= 1
-            self._join(self._held.keyed.get(entry.id), entry)
-            return
-        for row, span in entry.parts(self._held.keyed.get):
-            self._held.scan_budget -= span.live
-            self._join(row, span)
+        for row, part in entry.parts(self._held.keyed.get):
+            self._held.scan_budget -= part.live
+            self._join(row, part)
 
-    def insert(self, priority: int, returning: Sequence[Entry]) -> None:
+    def insert(self, priority: int, returning: Sequence[QueueEntry]) -> None:
         """Insert a job, as `Lane.insert` does. A job goes into its line if that holds a later job.
         Otherwise it goes into the FIFO, which preserves the order."""
         self._notify_placement()
-        row_of, new, lined_up = self._held.keyed.get, list[Entry](), dict[KeyQueue, list[Entry]]()
+        row_of, new, lined_up = (
+            self._held.keyed.get,
+            list[QueueEntry](),
+            dict[KeyQueue, list[QueueEntry]](),
+        )
         for entry in returning:
-            parts: Iterable[tuple[KeyRow | None, Entry]] = [(None, entry)]
-            if self._lines:
-                parts = (
-                    entry.parts(row_of) if isinstance(entry, Span) else [(row_of(entry.id), entry)]
-                )
-            for row, part in parts:
+            for row, part in entry.parts(row_of) if self._lines else [(None, entry)]:
                 line = self._lines.get(row)
                 if line is not None and line.has_later(priority, part):
                     lined_up.setdefault(line, []).append(part)
@@ -154,7 +149,7 @@ class KeyedLane:
             line.insert(priority, some)
             self.queue_up(line)
 
-    def _join(self, row: KeyRow | None, entry: Job | Span) -> None:
+    def _join(self, row: KeyRow | None, entry: QueueEntry) -> None:
         line = self._lines.get(row)
         if line is None:
             line = self._lines[row] = KeyQueue(self, row)
@@ -218,7 +213,7 @@ class KeyedLane:
                 self._hold(row, entry, head, room)
         return None
 
-    def _hold(self, row: KeyRow, entry: Job | Span, head: HeadKey, room: Headroom) -> None:
+    def _hold(self, row: KeyRow, entry: QueueEntry, head: HeadKey, room: Headroom) -> None:
         """Start a line with this entry, and park it under the limit that blocks it."""
         _, subject, opens_ms = room.under(row.asks)
         if subject is None:
@@ -401,7 +396,7 @@ class KeyedLane:
         return max(self._counted + (len(self._new) if self._shared is None else 0), 1)
 
 
-def entry_priority(entry: Job | Span) -> int:
+def entry_priority(entry: QueueEntry) -> int:
     return entry.kind.spec.priority
 
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.queues.fair_share import Group
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
-from cluster.actors.dispatch.queues.lanes import HeadKey, Lane
-from cluster.machine.jobs.storage.waiting_job_ranges import joined
+from cluster.actors.dispatch.queues.lanes import Lane
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, joined
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:

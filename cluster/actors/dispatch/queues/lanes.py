@@ -1,7 +1,6 @@
-"""One lane of the ready queues, with a FIFO of jobs and spans of jobs for each priority.
+"""One lane of the ready queues, with a FIFO of entries for each priority.
 
-A row that is no longer READY, or a span whose jobs are gone, is stale. It is dropped when it
-reaches the head.
+An entry none of whose jobs is still ready is stale. It is dropped when it reaches the head.
 """
 
 from __future__ import annotations
@@ -10,25 +9,31 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage.waiting_job_ranges import MANY, Span, joined
+from cluster.machine.jobs.storage.waiting_job_ranges import (
+    HeadKey,
+    QueueEntry,
+    all_queued,
+    joined,
+    part_of,
+    queued,
+    split_off,
+    take_front,
+    without_stale,
+)
 from cluster.machine.tables import Job, JobEntry
 
 READY = lifecycle.READY
 STALE_ROWS_MIN = 1_024  # below this a compaction is not worth it
 
-HeadKey = tuple[float, int, int]  # priority, when it was due, id
 AHEAD = 0.5  # Subtracted from the priority of a resuming function, so that it goes before new jobs.
 
 
-Entry = Job | Span
-
-
-def due_key_of(entry: Entry) -> tuple[int, int]:
+def due_key_of(entry: QueueEntry) -> tuple[int, int]:
     """Return the entry's sort key within a level: (due time, job id)."""
-    return entry.run_at_ms, entry.id if isinstance(entry, Job) else entry.at
+    return entry.run_at_ms, entry.id
 
 
 class Lane:
@@ -40,27 +45,27 @@ class Lane:
         self.key = queue, name
         self.queue = queue
         self.name = name
-        self.levels: list[tuple[float, deque[Entry]]] = []
+        self.levels: list[tuple[float, deque[QueueEntry]]] = []
         self.stale = 0  # An upper bound of the stale entries.
-        self._back: set[int] = set()  # The ids of jobs that were taken and put back at the front.
+        self._back: set[int] = set()  # The `id()` of each entry that was put back at the front.
         self._jobs = 0
         self.news: list[Any] | None = None  # The lane adds itself here when its first job changes.
 
-    def level(self, priority: float) -> deque[Entry]:
+    def level(self, priority: float) -> deque[QueueEntry]:
         for known, entries in self.levels:
             if known == priority:
                 return entries
-        entries = deque[Entry]()
+        entries = deque[QueueEntry]()
         self.levels.append((priority, entries))
         self.levels.sort(key=lambda entry: entry[0])
         return entries
 
-    def add(self, entry: JobEntry | Span) -> None:
-        some = entry if isinstance(entry, Job) else Span.of(entry)
+    def add(self, entry: JobEntry | QueueEntry) -> None:
+        some = queued(entry)
         self._ending(some.kind.spec.priority).append(some)
         self._jobs += some.live
 
-    def enter(self, job: Job) -> bool:
+    def enter(self, job: QueueEntry) -> bool:
         """Add a resuming durable function ahead of new jobs. Return False if the lane cannot do
         that."""
         self._ending(job.kind.spec.priority - AHEAD).append(job)
@@ -73,23 +78,20 @@ class Lane:
         head = self.head()
         return head is not None and head[0] % 1 > 0
 
-    def _ending(self, priority: float) -> deque[Entry]:
+    def _ending(self, priority: float) -> deque[QueueEntry]:
         """Return a level to append to, and report the lane as changed if the level is empty."""
         entries = self.level(priority)
         if self.news is not None and not (entries and self._jobs):
             self.news.append(self)
         return entries
 
-    def add_all(self, priority: int, entries: Sequence[JobEntry | Span]) -> None:
-        """Append many entries of one priority. Rows are added in bulk."""
-        if set(map(type, entries)) == {Job}:
-            self._ending(priority).extend(cast(Sequence[Job], entries))
-            self._jobs += len(entries)
-            return
-        for entry in entries:
-            self.add(entry)
+    def add_all(self, priority: int, entries: Sequence[JobEntry | QueueEntry]) -> None:
+        """Append many entries of one priority."""
+        added, jobs = all_queued(entries)
+        self._ending(priority).extend(added)
+        self._jobs += jobs
 
-    def insert(self, priority: int, returning: Sequence[Entry]) -> None:
+    def insert(self, priority: int, returning: Sequence[QueueEntry]) -> None:
         """Insert restored jobs of one priority at their old positions. The level is rotated only
         once for all of them, because it may have a million entries."""
         entries, passed = self.level(priority), 0
@@ -98,16 +100,15 @@ class Lane:
             before = _count_before(entries, len(entries) - passed, due_key)
             entries.rotate(-before)
             last = entries[-1] if before else None
-            if isinstance(last, Span) and last.run_at_ms == due_ms and job_id < last.end:
-                self._jobs -= last.live
-                if (rest := last.cut(job_id)) is not None:
-                    entries.appendleft(rest)
-                self._jobs += last.live + (rest.live if rest is not None else 0)
+            if last is not None and last.run_at_ms == due_ms and job_id < last.end:
+                entries[-1] = part_of(last, last.id, job_id)  # The job belongs inside `last`.
+                rest = part_of(last, job_id, last.end)
+                if rest.live:
+                    entries.appendleft(part_of(rest, rest.head(), rest.end))
+                self._jobs += entries[-1].live + rest.live - last.live
             passed += before
-            end = (due_ms, entry.end) if isinstance(entry, Span) else due_key
-            while (
-                passed < len(entries) and due_key_of(entries[0]) < end and not _is_ready(entries[0])
-            ):
+            end = due_ms, entry.end
+            while passed < len(entries) and due_key_of(entries[0]) < end and not entries[0].head():
                 self._drop_first(entries)  # Stale entries for the same jobs would be out of order.
             entries.append(entry)
             passed += 1
@@ -116,19 +117,18 @@ class Lane:
         if self.news is not None:
             self.news.append(self)
 
-    def has_later(self, priority: int, entry: Entry) -> bool:
+    def has_later(self, priority: int, entry: QueueEntry) -> bool:
         """Return whether this level has a job that sorts after `entry`."""
         if not (entries := self.level(priority)):
             return False
         last = entries[-1]
-        latest = (last.run_at_ms, last.end - 1) if isinstance(last, Span) else due_key_of(last)
-        return latest > due_key_of(entry)
+        return (last.run_at_ms, last.end - 1) > due_key_of(entry)
 
     def put_back(self, priority: float, jobs: Sequence[Job]) -> None:
         """Put taken jobs of one priority, given in order, back at the front. They go behind earlier
         jobs that were already put back."""
         entries, back = self.level(priority), self._back
-        ahead: list[Entry] = []
+        ahead: list[QueueEntry] = []
         for job in jobs:
             while entries and back and self._is_back_before(entries[0], job):
                 ahead.append(entries.popleft())
@@ -136,85 +136,57 @@ class Lane:
         entries.extendleft(reversed(ahead))
         if self.news is not None:
             self.news.append(self)
-        back.update(job.id for job in jobs)
+        back.update(map(id, jobs))
         self._jobs += len(jobs)
 
-    def _is_back_before(self, entry: Entry, job: Job) -> bool:
+    def _is_back_before(self, entry: QueueEntry, job: Job) -> bool:
         """Return whether the entry was put back earlier and starts before this job. Entries that
         were never taken are not passed, as there may be a million."""
-        return (
-            isinstance(entry, Job)
-            and entry.id in self._back
-            and (entry.run_at_ms, entry.id) < (job.run_at_ms, job.id)
-        )
+        return id(entry) in self._back and (entry.run_at_ms, entry.id) < (job.run_at_ms, job.id)
 
     def head(self) -> HeadKey | None:
         """Return the sort key of the next job. Drops stale entries before it."""
         for priority, entries in self.levels:
             while entries:
                 entry = entries[0]
-                if isinstance(entry, Job):
-                    if entry.state == READY:
-                        return priority, entry.run_at_ms, entry.id
-                elif first := entry.head():
+                if first := entry.head():
                     return priority, entry.run_at_ms, first
                 self._drop_first(entries)
         return None
 
-    def _drop_first(self, entries: deque[Entry]) -> None:
+    def _drop_first(self, entries: deque[QueueEntry]) -> None:
         entry = entries.popleft()
         self._jobs -= entry.live
-        if self._back and isinstance(entry, Job):
-            self._back.discard(entry.id)
+        if self._back:
+            self._back.discard(id(entry))
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> Sequence[Job]:
         """Remove up to `count` jobs of one level, for as long as they come before `bound`."""
-        taken: list[Sequence[Job]] = []
-        rows: list[Job] = []  # The rows that follow the jobs in `taken`.
-        entries, left = self.level(priority), count
-        while entries and left > 0:
-            entry = entries[0]
-            if isinstance(entry, Job):
-                if entry.state == READY:
-                    if bound is not None and (priority, entry.run_at_ms, entry.id) > bound:
-                        break
-                    rows.append(entry)
-                    left -= 1
-            else:
-                some = entry.take(left, _below(priority, entry, bound), is_of_many=count >= MANY)
-                taken += rows, some
-                rows, left = [], left - len(some)
-                self._jobs -= len(some)
-                if entry.head():
-                    break
-            self._drop_first(entries)
-        return joined(*taken, rows) if taken else rows
+        jobs, removed, dropped = take_front(self.level(priority), count, priority, bound)
+        self._jobs -= removed
+        if self._back:
+            self._back.difference_update(map(id, dropped))
+        return jobs
 
-    def first_level(self, priority: float) -> deque[Entry]:
+    def first_level(self, priority: float) -> deque[QueueEntry]:
         """Return the level that holds the job that `head` just found."""
         return self.level(priority)
 
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> Sequence[int]:
-        """Return the ids of the first job, `head`, and of the jobs in its span that `take` would
+        """Return the ids of the first job, `head`, and of the jobs in its entry that `take` would
         take with it."""
-        entry = self.first_level(head[0])[0]
-        if isinstance(entry, Job):
-            return (entry.id,)
-        return entry.next_ids(head[2], min(head[2] + count, _below(head[0], entry, bound)))
+        return self.first_level(head[0])[0].next_ids(head, bound, count)
 
-    def move_first(self, priority: float, end: int) -> Entry:
-        """Remove and return a level's first entry. From a span, remove only the ids below `end`."""
+    def move_first(self, priority: float, end: int) -> QueueEntry:
+        """Remove and return those jobs of a level's first entry whose ids are below `end`."""
         entries = self.first_level(priority)
         first = entries[0]
-        if isinstance(first, Job) or end >= first.end:
+        if end >= first.end:
             self._drop_first(entries)
             return first
-        part = first.part(range(first.at, end), min(end - first.at, first.live))
-        # It is unknown which jobs are gone, so both parts may overcount. An undercount would make
-        # the lane look empty.
-        rest = min(first.end - end, first.live)
-        self._jobs -= first.live - rest
-        first.at, first.live = end, rest
+        self._jobs -= first.live
+        part = split_off(first, end)
+        self._jobs += first.live
         return part
 
     def take_any(self, count: int) -> Sequence[Job]:
@@ -232,7 +204,7 @@ class Lane:
         memory."""
         for known, entries in self.levels:
             if known in (priority, priority - AHEAD):
-                while entries and not _is_ready(entries[0]):
+                while entries and not entries[0].head():
                     self._drop_first(entries)
         self.stale += gone
         if self.stale > STALE_ROWS_MIN and self.stale > len(self) // 2:
@@ -242,17 +214,12 @@ class Lane:
         self.stale = self._jobs = 0
         back, self._back = self._back, set()
         for _, entries in self.levels:
-            ready: list[Entry]
-            if is_plain := set(map(type, entries)) <= {Job}:  # Avoid a function call per row.
-                rows = cast(deque[Job], entries)
-                ready = [row for row in rows if row.state == READY]
-            else:
-                ready = [entry for entry in entries if _is_ready(entry)]
+            ready, jobs = all_queued(without_stale(entries))
             if back:
-                self._back.update(e.id for e in ready if isinstance(e, Job) and e.id in back)
+                self._back.update(back.intersection(map(id, ready)))
             entries.clear()
             entries.extend(ready)
-            self._jobs += len(ready) if is_plain else sum(e.live for e in ready)
+            self._jobs += jobs
 
     def __len__(self) -> int:
         """Return how many jobs wait, stale ones included."""
@@ -270,21 +237,10 @@ def due_ms(lane: Lane) -> int | None:
     return found
 
 
-def _count_before(entries: deque[Entry], most: int, due_key: tuple[int, int]) -> int:
+def _count_before(entries: deque[QueueEntry], most: int, due_key: tuple[int, int]) -> int:
     """Count those of the first `most` entries that sort before `due_key`. The search starts at the
     front, where indexing a deque is fast."""
     end = 1
     while end < most and due_key_of(entries[end - 1]) < due_key:
         end *= 2
     return bisect_left(entries, due_key, end // 2, min(end, most), key=due_key_of)
-
-
-def _is_ready(entry: Entry) -> bool:
-    return entry.state == READY if isinstance(entry, Job) else entry.head() > 0
-
-
-def _below(priority: float, span: Span, bound: HeadKey | None) -> int:
-    """Return the exclusive upper bound of the span's job ids that sort before `bound`."""
-    if bound is None or (priority, span.run_at_ms) < bound[:2]:
-        return span.end
-    return bound[2] if (priority, span.run_at_ms) == bound[:2] else 0

@@ -7,16 +7,14 @@ responsive.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import accumulate, islice, takewhile
 from operator import attrgetter, is_not
-from typing import TypeGuard
 
-from cluster.machine.durable.table import Functions
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import Span
-from cluster.machine.tables import Job, JobEntry
+from cluster.machine.jobs.keys.limit_key_table import JobKeys
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, none_in, part_of, queued
+from cluster.machine.tables import JobEntry
 
 KINDS_AT_ONCE = 1_000  # The batch size for jobs with keys or with many different specs.
 PLAIN_AT_ONCE = 10_000  # The batch size for all other jobs.
@@ -24,15 +22,10 @@ CHECKS = 10  # Without requirements, this many jobs of one entry cost as much as
 
 PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may each need a lane.
 
-kind_of, _id_of = attrgetter("kind"), attrgetter("id")
+kind_of = attrgetter("kind")
 
 
-Arrival = JobEntry | Span
-
-
-def has_left(entry: Arrival, functions: Functions) -> TypeGuard[Job]:
-    """Return whether the entry is a suspended durable function that is now resuming."""
-    return isinstance(entry, Job) and functions.is_away(entry.id, entry.attempt)
+Arrival = JobEntry | QueueEntry
 
 
 class Arrivals:
@@ -75,24 +68,18 @@ def _is_long(entry: Arrival, keys: JobKeys) -> bool:
     return not keys.jobs.keys().isdisjoint(entry.ids())
 
 
-def _cut(entry: Arrival) -> list[Span]:
+def _cut(entry: Arrival) -> list[QueueEntry]:
     """Split an entry into the next batch and the remainder."""
-    assert not isinstance(entry, Job)
-    span, ids = Span.of(entry), [*entry.ids()]
+    whole, ids = queued(entry), [*entry.ids()]
     parts = [ids[:PLACED_AT_ONCE], ids[PLACED_AT_ONCE:]]
-    return [span.part(range(part[0], part[-1] + 1), len(part)) for part in parts if part]
-
-
-def have_none(keyed: Mapping[int, KeyRow], entries: Sequence[Arrival]) -> bool:
-    """Return whether all entries are single jobs without keys."""
-    return set(map(type, entries)) == {Job} and keyed.keys().isdisjoint(map(_id_of, entries))
+    return [part_of(whole, part[0], part[-1] + 1) for part in parts if part]
 
 
 def _at_once(entries: Sequence[Arrival], keys: JobKeys) -> int:
     """Return how many of the entries fit into one batch."""
-    if keys.jobs and not have_none(keys.jobs, entries):
+    if keys.jobs and not none_in(keys.jobs, entries):
         checks = 1 if keys.placed else CHECKS
-        weights = accumulate(1 if isinstance(e, Job) else 1 + e.live // checks for e in entries)
+        weights = accumulate(1 if e.live == 1 else 1 + e.live // checks for e in entries)
         return max(sum(1 for _ in takewhile(KINDS_AT_ONCE.__ge__, weights)), 1)
     if len(entries) <= KINDS_AT_ONCE:
         return KINDS_AT_ONCE

@@ -8,8 +8,8 @@ from itertools import islice
 from math import sqrt
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import RankedLane
-from cluster.actors.dispatch.queues.lanes import READY, Entry, Lane, due_key_of
-from cluster.machine.jobs.storage.waiting_job_ranges import Span
+from cluster.actors.dispatch.queues.lanes import Lane, due_key_of
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry
 from cluster.machine.tables import Job
 
 SCANNED_MAX = 2_000  # Entries examined per level. The rest is extrapolated.
@@ -29,11 +29,16 @@ def jobs_before(lane: Lane, job: Job) -> int:
     for priority, entries in lane.levels:
         at = _index(lane, priority, entries, job)
         last = entries[at - 1] if at else None
-        if isinstance(last, Span) and last.at <= job.id < last.end:
-            count += last.count(job.id)  # The job is inside this span.
+        if last is not None and last.id < job.id < last.end and _is_like(last, job):
+            count += last.count(job.id)  # The job is inside this entry.
             at -= 1
         count += _jobs(entries, at, most)
     return count
+
+
+def _is_like(entry: QueueEntry, job: Job) -> bool:
+    """Return False for a job that has left the entry for another priority or due time."""
+    return (entry.kind.spec.priority, entry.run_at_ms) == (job.kind.spec.priority, job.run_at_ms)
 
 
 def stands_in(lane: Lane, job: Job) -> bool:
@@ -43,7 +48,7 @@ def stands_in(lane: Lane, job: Job) -> bool:
     return bool(entries) and due_key_of(entries[0]) <= (job.run_at_ms, job.id)
 
 
-def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
+def _index(lane: Lane, priority: float, entries: deque[QueueEntry], job: Job) -> int:
     """Count the entries of a level that sort before the job."""
     if isinstance(lane, RankedLane):
         return lane.at_of(priority, entries, job)
@@ -52,11 +57,11 @@ def _index(lane: Lane, priority: float, entries: deque[Entry], job: Job) -> int:
     return bisect_left(entries, (job.run_at_ms, job.id), key=due_key_of)
 
 
-def _jobs(entries: deque[Entry], before: int, most: int) -> int:
+def _jobs(entries: deque[QueueEntry], before: int, most: int) -> int:
     scanned = min(before, most)
     seen = 0
     for entry in islice(entries, scanned):
-        seen += entry.state == READY if isinstance(entry, Job) else entry.count()
+        seen += entry.count()
     return seen * before // scanned if scanned else 0
 
 

@@ -27,13 +27,11 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     is_empty,
     room_of,
 )
-from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Entry, HeadKey, Lane
+from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Lane
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
     Arrival,
     Arrivals,
-    has_left,
-    have_none,
     kind_of,
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
@@ -42,7 +40,7 @@ from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import Span
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, none_in, queued
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import EVERY, Control, Controls
 from cluster.machine.state import State
@@ -62,7 +60,7 @@ CHECKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
 LaneKey = tuple[str, str]
 T = TypeVar("T")
 
-__all__ = ["Entry", "HeadKey", "Lane", "ReadyQueues"]
+__all__ = ["Lane", "ReadyQueues"]
 
 READY = lifecycle.READY
 Names = Sequence[str]
@@ -77,16 +75,16 @@ def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
     return (False, None) if row is None else (True, row.wants)
 
 
-def by_level(entries: Sequence[JobEntry], keyed: Mapping[int, KeyRow]) -> dict[Level, list[Entry]]:
+def by_level(
+    entries: Sequence[JobEntry], keyed: Mapping[int, KeyRow]
+) -> dict[Level, list[QueueEntry]]:
     """Group the entries that are still ready by lane and priority."""
-    found, needs = defaultdict[Level, list[Entry]](list), partial(needs_of, keyed)
+    found, needs = defaultdict[Level, list[QueueEntry]](list), partial(needs_of, keyed)
     for entry in entries:
         lane, priority = entry.kind.lane, entry.kind.spec.priority
-        if not isinstance(entry, Job):
-            for job_needs, part in Span(entry).parts(needs):
+        if entry.state == READY:
+            for job_needs, part in queued(entry).parts(needs):
                 found[lane, job_needs, priority].append(part)
-        elif entry.state == lifecycle.READY:
-            found[lane, needs(entry.id), priority].append(entry)
     return found
 
 
@@ -345,7 +343,7 @@ class ReadyQueues:
         keyed = self._keys.jobs
         if self._functions.by_job:
             entries = [each for each in entries if not self._enter(each)]
-        if len(entries) > MANY and (not keyed or have_none(keyed, entries)):
+        if len(entries) > MANY and (not keyed or none_in(keyed, entries)):
             levels: dict[tuple[tuple[str, str], int], list[Arrival]] = {}
             for kind, like in groupby(entries, key=kind_of):
                 levels.setdefault((kind.lane, kind.spec.priority), []).extend(like)
@@ -353,7 +351,7 @@ class ReadyQueues:
                 self._lane(key).add_all(priority, some)
             return
         for entry in entries:
-            if type(entry) is Job and entry.state != READY:
+            if entry.state != READY:
                 continue  # The log entry that created the job has assigned it, too.
             kind = entry.kind
             if keyed and self._add_keyed(entry, keyed):
@@ -365,25 +363,20 @@ class ReadyQueues:
     def _enter(self, entry: Arrival) -> bool:
         """Add a resuming durable function ahead of new jobs, and return whether that was done.
         Functions with keys, or in a queue with its own order, get no such preference."""
-        if has_left(entry, self._functions) and entry.id not in self._keys.jobs:
-            return self._lane(entry.kind.lane).enter(entry)
+        if self._functions.is_away(entry.id, entry.attempt) and entry.id not in self._keys.jobs:
+            return self._lane(entry.kind.lane).enter(queued(entry))
         return False
 
     def _add_keyed(self, entry: Arrival, keyed: Mapping[int, KeyRow]) -> bool:
         """Add an entry to keyed lanes. Return False, and add nothing, if none of its jobs has
         keys."""
         lane = entry.kind.lane
-        if isinstance(entry, Job):
-            row = keyed.get(entry.id)
-            if row is not None:
-                self._keyed_lane(lane, row.wants).add(entry)
-            return row is not None
         if keyed.keys().isdisjoint(entry.ids()):
             return False
         if not self._keys.placed and all(map(keyed.__contains__, entry.ids())):
-            self._keyed_lane(lane, None).add(Span.of(entry))
+            self._keyed_lane(lane, None).add(queued(entry))
             return True
-        for needs, part in Span.of(entry).parts(partial(needs_of, keyed)):
+        for needs, part in queued(entry).parts(partial(needs_of, keyed)):
             self._lane_for(lane, needs).add(part)
         return True
 

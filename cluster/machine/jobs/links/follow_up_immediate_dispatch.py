@@ -9,14 +9,14 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.assign_and_complete import assign_jobs
 from cluster.machine.jobs.links.commands import AssignNext
-from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage import operations
 from cluster.machine.state import State
 
 
 def note(state: State, effects: Effects, ready_from: int) -> None:
     """Record the jobs that became ready because others ended.
     Jobs that were created in bulk are left to the dispatcher."""
-    state.next_jobs += bulk_fast_paths.ready_alone(state, effects, ready_from)
+    state.next_jobs += operations.ready_alone(state, effects, ready_from)
 
 
 @reduces(AssignNext)

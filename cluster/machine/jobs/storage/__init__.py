@@ -9,7 +9,8 @@ The modules `blocks`, `slices` and `paged_dict` are private to this package. Oth
 
 * `table` to read jobs: `jobs[id]`, or `find` and `entries`, which return a `JobEntry` for one or
   more similar jobs. To change a job, get its row from `State.own`.
-* `bulk_fast_paths` to create, start, complete, cancel or restore many jobs at once.
+* `operations` to create, wake and discard jobs, and `starting` to start their attempts.
+* `bulk_fast_paths` only to decorate the plain functions that complete, cancel and restore jobs.
 * `waiting_job_ranges` to queue and take waiting jobs, `listing` to search them, and `snapshot` to
   store them. `snapshot_columns` has the types of the stored records.
 * `running_jobs` to list a worker's jobs, and to send it those that have just started.

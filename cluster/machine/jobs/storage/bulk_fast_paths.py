@@ -1,8 +1,13 @@
 """The fast paths of the state machine: operations on many similar jobs at once.
 
-A reducer offers its jobs to an operation of this module first. If any job needs individual
-handling, or `State.uses_fast_paths` is false, the operation changes nothing and returns a false
-value. The reducer then handles the jobs one by one, which is the plain path.
+Each fast path has the signature of a plain function, which handles jobs one by one, and is attached
+to that function as a decorator. Callers see only the plain function:
+
+    @bulk_fast_paths.complete.before
+    def _complete(state, command, holders, effects): ...
+
+If any job needs individual handling, or `State.uses_fast_paths` is false, the fast path returns
+None without any visible change, and the plain function runs.
 
 Invariant: both paths give the same results, digest and state, because the replicas of one cluster
 may take different paths.
@@ -11,244 +16,95 @@ may take different paths.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from copy import copy
-from functools import cache
+from collections.abc import Callable, Collection, Mapping
+from functools import cache, wraps
 from itertools import chain, groupby, pairwise, repeat
 from operator import sub
-from typing import TYPE_CHECKING, NamedTuple
-
-from msgspec import Struct
+from typing import TYPE_CHECKING, Generic, NamedTuple, ParamSpec, TypeVar
 
 from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.command_results import Undone
 from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
-from cluster.machine.jobs.assignment_limit_checks import consecutive
 from cluster.machine.jobs.dead_letters import DeadJob, columns_of, for_many
 from cluster.machine.jobs.ending.side_data_for_history import finder
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.storage.running_jobs import Completed, Runs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.snapshot_columns import spread
-from cluster.machine.jobs.storage.table import JobEntry, JobTable
 from cluster.machine.jobs.storage.waiting_job_ranges import Run
-from cluster.machine.time.replicated_timers import BLOCK_DUE, DEADLINE, DUE, EXPIRE
+from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE
 from cluster.machine.undo.before_image import BeforeImage, due_again_ms
-from cluster.machine.undo.log import PAGE_BYTES
-from cluster.timerwheel import Timer
+from cluster.machine.undo.log import PAGE_BYTES, Undo, UndoPage
 
 if TYPE_CHECKING:
-    from cluster.machine.commands import CompleteJobs, CompleteMany
+    from cluster.machine.commands import CancelJobs, CompleteJobs, CompleteMany
     from cluster.machine.jobs.keys.limit_key_table import KeyRow
     from cluster.machine.shared_value_types import JobSpec
     from cluster.machine.state import State
     from cluster.machine.tables import Tables
+    from cluster.machine.undo.unrestorable_reasons import SideData
 
 BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
 COMPLETE = lifecycle.transitions("complete")
-WAKE = lifecycle.transitions("due")
 CANCEL = lifecycle.transitions("cancel")
 
-Runs = list[tuple[SpecRow, Timer | None, int]]  # (spec, timer, count) of neighbouring jobs
-Completed = tuple[list[Job], set[int], Runs]  # the rows, if the jobs had any, and their ids
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
-# -- creating and waiting --------------------------------------------------------------------------
+class FastPath(Generic[P, R]):
+    """A function that returns the result of a plain function with less work, or None."""
 
+    def __init__(self, attempt: Callable[P, R | None]) -> None:
+        self.attempt = attempt
 
-def create(state: State, like: Job, payloads: list[bytes], effects: Effects) -> list[JobEntry]:
-    """Store new jobs that equal `like` except for id and payload, and return their entries. They go
-    into blocks of bounded size. A remainder, or jobs with large payloads, become rows."""
-    jobs, kind, made = state.tables.jobs, like.kind, list[JobEntry]()
-    shared, lengths = (like.state, like.created_ms, like.run_at_ms), [*map(len, payloads)]
-    for start, end in pairwise(blocks.cuts(lengths)):
-        ids, chunk = range(like.id + start, like.id + end), payloads[start:end]
-        if len(ids) >= blocks.BLOCK_JOBS_MIN:
-            if state.uses_fast_paths:
-                ends = slices.ends_of(lengths[start:end])
-                block = Block(ids[0], kind, b"".join(chunk), ends, *shared, len(ids), len(ids))
-                jobs.add_block(block)
-                made.append(block)
-                continue
-            if like.state == lifecycle.READY:
-                at = len(effects.jobs_ready) + len(made)
-                state.ready_in_bulk.update(range(at, at + len(ids)))
-        rows = [Job(job_id, kind, text, *shared) for job_id, text in enumerate(chunk, ids[0])]
-        jobs.add_all(ids, rows)
-        made += rows
-    return made
+    def before(self, plain: Callable[P, R]) -> Callable[P, R]:
+        """Decorate the plain function, so that it runs only if this fast path declines."""
 
+        @wraps(plain)
+        def either(*args: P.args, **kwargs: P.kwargs) -> R:
+            result = self.attempt(*args, **kwargs)
+            return plain(*args, **kwargs) if result is None else result
 
-def ready_alone(state: State, effects: Effects, start: int) -> list[int]:
-    """Return the new jobs in `effects.jobs_ready[start:]` that were not created in bulk.
+        return either
 
-    The results of commands depend on the answer, so it must be the same without blocks. `create`
-    therefore records the positions of rows that would have been a block in `ready_in_bulk`."""
-    return [
-        entry.id
-        for at, entry in enumerate(effects.jobs_ready[start:], start)
-        if isinstance(entry, Job) and not entry.attempt and at not in state.ready_in_bulk
-    ]
+    def before_steps(self, plain: Callable[P, Steps[R]]) -> Callable[P, Steps[R]]:
+        """Like `before`, for a plain function that yields to the event loop."""
 
+        @wraps(plain)
+        def either(*args: P.args, **kwargs: P.kwargs) -> Steps[R]:
+            result = self.attempt(*args, **kwargs)
+            return (yield from plain(*args, **kwargs)) if result is None else result
 
-def delay(state: State, due_ms: int, made: Sequence[JobEntry]) -> None:
-    """Add the due timers of new jobs: one for all rows and one for all blocks."""
-    for kind, type_ in ((DUE, Job), (BLOCK_DUE, Block)):
-        members = [entry for entry in made if isinstance(entry, type_)]
-        if members:
-            timer = state.timers.add(due_ms, kind, [entry.id for entry in members])
-            for entry in members:
-                entry.timer = timer
-
-
-def make_ready(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
-    """Make whole blocks of scheduled jobs ready, without creating rows."""
-    for block in state.tables.jobs.due_in_bulk(members):
-        if block.timer is None or block.timer.due_ms != due_ms:
-            continue
-        state.tables.count_kind(block.kind, block.state, -block.live)
-        block.timer = None
-        block.state = WAKE[block.state]
-        state.tables.count_kind(block.kind, block.state, block.live)
-        effects.jobs_ready.append(block)
-
-
-def rearm(state: State) -> None:
-    """Add the timers of all blocks to a new wheel, after their timestamps were corrected."""
-    for block in state.tables.jobs.blocks.values():
-        block.timer, extra = None, block.extra
-        if block.state == lifecycle.SCHEDULED:
-            delay(state, block.run_at_ms, [block])
-        if extra is not None and extra.expires_at_ms:
-            extra.expire_timer = state.timers.add_for_entry(extra.expires_at_ms, EXPIRE, block)
-        if extra is not None and extra.deadline_ms:
-            extra.deadline_timer = state.timers.add_for_entry(extra.deadline_ms, DEADLINE, block)
-        for row in (block.shown or {}).values():
-            row.state, row.extra = block.state, copy(extra)
-            row.run_at_ms, row.created_ms = block.run_at_ms, block.created_ms
-
-
-# -- starting --------------------------------------------------------------------------------------
-
-
-def start(
-    state: State,
-    block: Block,
-    ids: Sequence[int],
-    holders: Sequence[int],
-    at: int,
-    admit: Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]] | None,
-    overdue: Callable[[SpecRow, range], Timer],
-    refused: list[int],
-    effects: Effects,
-) -> int:
-    """Start the jobs from `ids[at]` on that are consecutive in the block, and return their number.
-    Jobs that `admit` does not let start are added to `refused`."""
-    run = block.run(ids, at)
-    by = holders[at : at + len(run)]
-    begin = run if admit is None else admit(block.kind, run, by)
-    if len(begin) < len(run):
-        refused += sorted({*run}.difference(begin))
-    for some in consecutive(begin) if len(begin) < len(run) else (run,):
-        first = some[0] - run[0]
-        for share, workers in _shares(some, by[first : first + len(some)]):
-            timer = overdue(block.kind, range(share[0], share[0] + len(share)))
-            _start_run(state, block, share, workers, timer, effects, of=ids)
-    return len(run)
-
-
-def _shares(
-    ids: Sequence[int], holders: Sequence[int]
-) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
-    """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
-    is_shared = holders.count(holders[0]) < len(holders)
-    if not is_shared or len(holders) < BULK_JOBS_MIN * len({*holders}):
-        yield ids, holders
-        return
-    at = 0
-    for _, run in groupby(holders):
-        start, at = at, at + len(list(run))
-        yield ids[start:at], holders[start:at]
-
-
-def _start_run(
-    state: State,
-    block: Block,
-    ids: Sequence[int],
-    holders: Sequence[int],
-    timer: Timer,
-    effects: Effects,
-    *,
-    of: Sequence[int] = (),
-) -> None:
-    """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
-    count, queue, workers = len(ids), block.kind.queue, state.tables.workers
-    attempt = state.first_attempt(ids[0])
-    some = None
-    if (
-        state.uses_fast_paths
-        and (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
-        and holders.count(holders[0]) == count
-        and _may_stay_in_slice(state.tables, ids)
-    ):
-        some = block.start_together(ids, holders[0], state.now_ms, timer, attempt)
-    if some is not None:
-        state.tables.jobs.take_out(block, ids, some, state.timers)
-        workers[holders[0]].slices[some.like.id] = some
-        together = _StartedRun(state.tables.jobs, some.ended(), ids)
-        effects.jobs_assigned.add_lazy_run(some.like, count, together)
-    else:
-        rows = block.start(ids, holders, state.now_ms, timer, attempt)
-        state.tables.jobs.take_out(block, ids, rows, state.timers)
-        for job_id, worker_id in zip(ids, holders, strict=True):
-            workers[worker_id].running[job_id] = attempt
-        effects.jobs_assigned.add_run(rows)
-        for job in rows if block.extra is not None else ():
-            if job.extra is not None:
-                state.timers.release_expiry(job.extra)
-    queue.ready -= count
-    queue.running += count
-    block.kind.task.running += count
-    if state.tables.tenants_running:
-        state.tables.count_tenant(block.kind, count)
-
-
-class _StartedRun(Struct, frozen=True, gc=False):
-    """A lazy entry of `StartedAttempts` for jobs of one slice, whose rows are built only on
-    demand."""
-
-    jobs: JobTable
-    some: Slice
-    ids: Sequence[int]
-
-    def each(self) -> list[Job]:
-        """Build the rows. A job that is no longer live has usually completed in the same batch."""
-        rows = zip(self.ids, self.jobs.row_of_each(self.ids), strict=True)
-        return [row or self.some.rows((job_id,), lifecycle.COMPLETED)[0] for job_id, row in rows]
+        return either
 
 
 # -- completing ------------------------------------------------------------------------------------
 
 
+@FastPath
 def complete(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
 ) -> Completed | None:
     """Remove completed jobs from the table and from their workers, and report them. The caller
     updates counters and side tables."""
-    jobs, ids = state.tables.jobs, command.job_ids
-    if not state.uses_fast_paths:
+    if len(holders) < BULK_JOBS_MIN or not state.uses_fast_paths:
         return None
+    jobs, ids = state.tables.jobs, command.job_ids
     if jobs.apart.in_slices and ids[0] not in jobs.rows:
         if (runs := _complete_slices(state, command, holders, effects)) is not None:
-            return [], set(), runs
+            return [], set(), runs, []
         jobs.apart.make_rows(ids)
     return _complete_rows(state, command, holders, effects)
 
 
-def _may_stay_in_slice(tables: Tables, job_ids: Collection[int]) -> bool:
+def may_stay_in_slice(tables: Tables, job_ids: Collection[int]) -> bool:
     """Return whether these jobs can complete as a slice: no breaker or side table needs each of
     them."""
     return not (len(tables.breakers) or have_side_data(tables, job_ids))
@@ -262,7 +118,7 @@ def _complete_slices(
     tables, ids = state.tables, command.job_ids
     apart = tables.jobs.apart
     found = apart.slices_of(ids)
-    if found is None or (command.logs and any(command.logs)) or not _may_stay_in_slice(tables, ids):
+    if found is None or (command.logs and any(command.logs)) or not may_stay_in_slice(tables, ids):
         return None
     at = 0
     for some, count in found:
@@ -348,23 +204,20 @@ def _complete_rows(
             repeat(b""),
             per_job_cost_totals.of_last(tables, jobs, state.now_ms) if is_paid else repeat(None),
         )
-    return jobs, own, runs
+    return jobs, own, runs, []
 
 
 # -- cancelling ------------------------------------------------------------------------------------
 
 
-def can_cancel(state: State, job_ids: list[int]) -> bool:
-    """Return whether `cancel` would probably accept these jobs."""
-    return bool(_block_runs(state, job_ids))
-
-
-def cancel(state: State, job_ids: list[int], reason: str, effects: Effects) -> bool:
+@FastPath
+def cancel(state: State, command: CancelJobs, effects: Effects) -> list[int] | None:
     """Record the jobs in the undo log and cancel them inside their blocks, which takes a third of
     the time. The state is the same as after `cancel_one`, down to the bytes of the undo log."""
-    tables, runs = state.tables, _block_runs(state, job_ids)
+    job_ids, reason = command.job_ids, command.reason
+    tables, runs = state.tables, block_runs(state, job_ids)
     if not runs or (tables.undo_log.writes_to and not _record_for_undo(state, job_ids, runs)):
-        return False
+        return None
     for block, ids in runs:
         some = block.leave_together(ids)
         state.tables.jobs.take_out(block, ids, None, state.timers)
@@ -382,10 +235,10 @@ def cancel(state: State, job_ids: list[int], reason: str, effects: Effects) -> b
         if not block.kind.jobs:
             tables.forget_spec(block.kind)
     state.totals.cancelled += len(job_ids)
-    return True
+    return [0] * len(job_ids)
 
 
-def _block_runs(state: State, job_ids: list[int]) -> list[Run]:
+def block_runs(state: State, job_ids: list[int]) -> list[Run]:
     """Locate these jobs in blocks, by ascending id. Returns [] if any needs individual handling."""
     tables, found, at = state.tables, list[Run](), 0
     ids = job_ids[::-1] if job_ids and job_ids[0] > job_ids[-1] else job_ids
@@ -431,9 +284,12 @@ def _needs(keyed: Mapping[int, KeyRow], job_ids: list[int]) -> dict[int, Needs]:
     return dict(zip(rows, map(shared.__getitem__, rows.values()), strict=True))
 
 
-def cancel_rows(state: State, jobs: Sequence[Job | None], reason: str, effects: Effects) -> bool:
+@FastPath
+def cancel_rows(
+    state: State, command: CancelJobs, jobs: list[Job | None], cleaning: set[int], effects: Effects
+) -> list[int] | None:
     """Cancel pending jobs as `cancel_one` would, but update shared counters once."""
-    tables, now_ms = state.tables, state.now_ms
+    tables, now_ms, reason = state.tables, state.now_ms, command.reason
     rows = [
         job
         for job in jobs
@@ -443,11 +299,11 @@ def cancel_rows(state: State, jobs: Sequence[Job | None], reason: str, effects: 
         and job.run_at_ms != lifecycle.FOR_JOBS_MS
     ]
     own = {job.id for job in rows}
-    if len(own) < max(len(jobs), BULK_JOBS_MIN) or have_side_data(tables, own):
-        return False
+    if cleaning or len(own) < max(len(jobs), BULK_JOBS_MIN) or have_side_data(tables, own):
+        return None
     home, ids = tables.jobs.home_of(rows[0].id), [job.id for job in rows]
     if not state.uses_fast_paths or not home.page_of(ids[0]).keys() >= own:
-        return False
+        return None
     home.drop(ids)
     at = 0
     for _, run in groupby([(id(job.kind), job.state, id(job.timer)) for job in rows]):
@@ -464,43 +320,26 @@ def cancel_rows(state: State, jobs: Sequence[Job | None], reason: str, effects: 
     state.totals.cancelled += len(rows)
     effects.jobs_withdrawn += rows
     effects.jobs_finished += [Finished(job, now_ms, None, "cancelled", reason) for job in rows]
-    return True
-
-
-def discard(state: State, block: Block) -> list[int]:
-    """Remove all jobs of a block without ending them, and return their ids. The caller removes
-    their side data."""
-    tables, ids = state.tables, [*block.ids()]
-    if (extra := block.extra) is not None:
-        for timer in filter(None, (extra.expire_timer, extra.deadline_timer)):
-            state.timers.drop(timer, len(ids))
-    block.gone, block.live = bytearray(b"\x01") * (block.end - block.id), 0
-    tables.jobs.take_out(block, ids, None, state.timers)
-    tables.count_kind(block.kind, block.state, -len(ids))
-    block.kind.jobs -= len(ids)
-    if not block.kind.jobs:
-        tables.forget_spec(block.kind)
-    return ids
+    return [0] * len(rows)
 
 
 # -- undoing a cancellation ------------------------------------------------------------------------
 
 
-def can_restore(state: State, before_image: BeforeImage) -> bool:
-    """Return whether `restore` would accept this page of the undo log."""
-    return bool(_cancelled_runs(state, before_image))
-
-
-def restore(state: State, before_image: BeforeImage, effects: Effects) -> list[int]:
-    """Restore all jobs of a page as blocks and return their ids."""
-    runs = _cancelled_runs(state, before_image)
+@FastPath
+def restore(
+    state: State, command: Undo, page: UndoPage, before_image: BeforeImage, effects: Effects
+) -> Undone | None:
+    """Restore a page of cancelled jobs as blocks."""
+    if page.kind != "cancelled" or not (runs := cancelled_runs(state, before_image)):
+        return None
     for run in runs:
         lengths = [*map(len, run.payloads)]
         for start, end in pairwise(blocks.cuts(lengths)):
             part = run._replace(ids=run.ids[start:end], payloads=run.payloads[start:end])
             block = _restore_block(state, part, lengths[start:end], effects)
             _report_undone(block, part, before_image.letters.finished_ms[0], effects)
-    ids = sorted(before_image.letters.jobs.ids) if runs else []
+    ids = sorted(before_image.letters.jobs.ids)
     # Many jobs share keys.
     table, row_of = state.tables.job_keys, cache(state.tables.job_keys.row_of)
     for job_id in filter(before_image.needs.__contains__, ids):
@@ -508,7 +347,8 @@ def restore(state: State, before_image: BeforeImage, effects: Effects) -> list[i
             table.give(job_id, row_of(keys))
     state.totals.submitted += len(ids)
     state.totals.uncancelled += len(ids)
-    return ids
+    state.tables.undo_log.count_undone(page.undo_id, len(ids))
+    return Undone(ids, [0] * len(ids))
 
 
 class _Cancelled(NamedTuple):
@@ -521,7 +361,7 @@ class _Cancelled(NamedTuple):
     run_at_ms: int
 
 
-def _cancelled_runs(state: State, before_image: BeforeImage) -> list[_Cancelled]:
+def cancelled_runs(state: State, before_image: BeforeImage) -> list[_Cancelled]:
     """Group a page's jobs into runs, by id. Return [] if any needs the plain path."""
     tables, jobs = state.tables, before_image.letters.jobs
     count = len(jobs.ids)
@@ -584,17 +424,19 @@ def _report_undone(block: Block, run: _Cancelled, finished_ms: int, effects: Eff
     effects.jobs_undone.add_lazy_run(ended.first(), block.live, ended)
 
 
+@FastPath
 def restore_rows(
-    state: State, before_image: BeforeImage, letters: Sequence[DeadJob], effects: Effects
-) -> bool:
+    state: State, page: UndoPage, letters: list[DeadJob], side_data: SideData, effects: Effects
+) -> dict[int, int] | None:
     """Restore cancelled jobs without side-table data as rows. They must be sorted by id."""
+    if page.kind != "cancelled" or not state.uses_fast_paths:
+        return None
     tables, jobs = state.tables, [letter.job for letter in letters]
     ids = [job.id for job in jobs]
     own = {*ids}
     if (
-        not state.uses_fast_paths
-        or before_image.has_more
-        or before_image.needs
+        side_data.before_image.has_more
+        or side_data.before_image.needs
         or any(
             job.extra is not None
             or job.state not in lifecycle.REASON
@@ -605,7 +447,7 @@ def restore_rows(
         or has_any(tables.dead, own)
         or has_any(tables.stopping.by_job, own)
     ):
-        return False
+        return None
     now_ms, at = state.now_ms, 0
     for _, run in groupby([(id(job.kind), job.run_at_ms) for job in jobs]):
         some = jobs[at : at + len(list(run))]
@@ -625,4 +467,4 @@ def restore_rows(
     tables.jobs.apart.put_run(ids, jobs)
     state.totals.submitted += len(jobs)
     state.totals.uncancelled += len(jobs)
-    return True
+    return dict.fromkeys(ids, 0)

@@ -7,14 +7,17 @@ timers hold job ids instead of rows.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import ClassVar
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import ClassVar, TypeVar
 
 from msgspec import Struct, field
 
+from cluster.machine.jobs.lifecycle import READY
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.timerwheel import Timer
 from quorate.wire.schedule_logical_time import LogicalTime
+
+T = TypeVar("T")
 
 
 class QueueRow(Struct, gc=False):
@@ -88,7 +91,7 @@ class Job(Struct, gc=False):
     timer: Timer | None = None
     extra: JobExtra | None = None
 
-    # As a `JobEntry`, a row stands for one job.
+    # As a `JobEntry` or a `QueueEntry`, a row stands for one job.
     live: ClassVar[int] = 1
 
     @property
@@ -97,6 +100,24 @@ class Job(Struct, gc=False):
 
     def ids(self) -> Iterator[int]:
         return iter((self.id,))
+
+    def peek(self, job_id: int) -> Job:
+        return self
+
+    def head(self) -> int:
+        return self.id if self.state == READY else 0
+
+    def count(self, end: int = 0) -> int:
+        return 1 if self.state == READY and not 0 < end <= self.id else 0
+
+    def next_ids(self, head: object, bound: object, count: int) -> Sequence[int]:
+        return (self.id,)
+
+    def take(self, count: int, below: int) -> Sequence[Job]:
+        return (self,)
+
+    def parts(self, key: Callable[[int], T]) -> Iterable[tuple[T, Job]]:
+        return ((key(self.id), self),)
 
 
 def new_row(job: Job) -> Job:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
+from typing import cast
 
 from sortedcontainers import SortedDict
 
@@ -16,11 +17,11 @@ from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Apart, Pages
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.running_jobs import StartedJobs
 from cluster.machine.jobs.storage.slices import Slice
-from cluster.machine.time.replicated_timers import DUE, Timers
+from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE, TimerGroup, Timers
 
 # One or more live jobs that differ only in id and payload. Code outside this package may use `id`,
 # `end`, `ids()`, `live` (the number of jobs), `kind`, `state`, `attempt`, `failures`, `created_ms`,
-# `run_at_ms` and `extra`.
+# `run_at_ms`, `extra` and `peek(id)` (a read-only row).
 JobEntry = Job | Block
 
 
@@ -118,9 +119,14 @@ class JobTable(Mapping[int, Job]):
         """Iterate over all live jobs, without creating a row for each waiting job."""
         return chain(self.all_rows(), self.blocks.values())
 
-    def due_in_bulk(self, members: Iterable[object]) -> Iterator[Block]:
-        """Iterate over the members of a `BLOCK_DUE` timer that still have jobs."""
-        return filter(None, map(self.blocks.get, members))
+    def sample_due(self, group: TimerGroup, scanned_max: int) -> Iterator[tuple[JobEntry, int]]:
+        """Yield entries that a timer will make ready, each with the number of jobs that it stands
+        for. The first live row among `scanned_max` members stands for all rows."""
+        members = cast(Sequence[int], group.members)
+        if group.kind == BLOCK_DUE:
+            yield from ((each, each.live) for each in filter(None, map(self.blocks.get, members)))
+        elif group.kind == DUE and (rows := self.rows_of(members[:scanned_max])):
+            yield rows[0], group.live
 
     def started_together(self, runs: Iterable[range], worker_id: int) -> StartedJobs | None:
         """Return these jobs as columns, if they are all still running unchanged on this worker."""

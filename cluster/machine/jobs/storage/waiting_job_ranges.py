@@ -1,43 +1,44 @@
 """Lets the ready queues and the dispatcher refer to many waiting jobs without a row for each.
 
-A row per job would cost more than the assignment itself, and is rarely needed. A `Span` stands for
-jobs that wait in a queue, and `TakenJobs` for jobs that the dispatcher has taken from it.
+A row per job would cost more than the assignment itself, and is rarely needed. A `QueueEntry`
+stands for jobs that wait in a queue: it is a row or a `Span`. Jobs that the dispatcher has taken
+are a `Sequence[Job]`: a list or `TakenJobs`. Only this package tells these forms apart.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain, groupby
-from typing import NamedTuple, SupportsIndex, TypeVar, overload
+from operator import attrgetter
+from typing import NamedTuple, SupportsIndex, TypeGuard, TypeVar, overload
 
-from cluster.machine.jobs.lifecycle import RUNNING
+from cluster.machine.jobs.lifecycle import READY, RUNNING
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
 from cluster.machine.jobs.storage.slices import EDGES_FACTOR, SLICE_JOBS_MIN
+from cluster.machine.jobs.storage.table import JobEntry
 from cluster.machine.state import State
 
 T = TypeVar("T")
+HeadKey = tuple[float, int, int]  # The sort key of a ready job: priority, due time, id.
 TOGETHER_MIN = SLICE_JOBS_MIN  # Fewer jobs for one worker are handled one by one.
 MANY = EDGES_FACTOR * SLICE_JOBS_MIN  # In an assignment of this size, short runs stay lazy too.
 
 
 class Span:
-    """The untaken jobs of a block with ids from `at` up to `end`. `live` counts them, and may
+    """The untaken jobs of a block with ids from `id` up to `end`. `live` counts them, and may
     include jobs that are gone."""
 
-    __slots__ = ("at", "block", "end", "live")
+    __slots__ = ("block", "end", "id", "live")
+    attempt = 0
 
     def __init__(self, block: Block, part: range | None = None, live: int = 0) -> None:
         self.block = block
-        self.at = part.start if part is not None else block.id
+        self.id = part.start if part is not None else block.id
         self.end = part.stop if part is not None else block.end
         self.live = live if part is not None else block.live
-
-    @property
-    def id(self) -> int:
-        """The id that all spans of one entry share."""
-        return self.block.id
 
     @property
     def kind(self) -> SpecRow:
@@ -55,29 +56,30 @@ class Span:
     def extra(self) -> JobExtra | None:
         return self.block.extra
 
-    @staticmethod
-    def of(entry: Block | Span) -> Span:
-        return entry if isinstance(entry, Span) else Span(entry)
-
     def ids(self) -> Iterator[int]:
-        return self.block.ids_between(self.at, self.end)
+        return self.block.ids_between(self.id, self.end)
 
     def count(self, end: int = 0) -> int:
         """Return exactly how many of the jobs are still there, or how many of those below `end`."""
         block, end = self.block, end or self.end
-        covers_block = self.at == block.id and end == block.end
-        return block.live if covers_block else block.count(self.at, end)
+        covers_block = self.id == block.id and end == block.end
+        return block.live if covers_block else block.count(self.id, end)
 
-    def next_ids(self, first: int, end: int) -> range:
-        """Return the consecutive ids from the head `first` on that are below `end`."""
-        return range(first, self.block.next_gone(first, min(end, self.end)))
+    def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> range:
+        """Return up to `count` consecutive ids from the head on that sort before `bound`."""
+        priority, _, first = head
+        end = min(first + count, self.end_before(priority, bound), self.end)
+        return range(first, self.block.next_gone(first, end))
 
-    def part(self, ids: range, live: int) -> Span:
-        return Span(self.block, ids, live)
+    def end_before(self, priority: float, bound: HeadKey | None) -> int:
+        """Return the exclusive upper bound of the ids that sort before `bound`."""
+        if bound is None or (priority, self.run_at_ms) < bound[:2]:
+            return self.end
+        return bound[2] if (priority, self.run_at_ms) == bound[:2] else 0
 
     def head(self) -> int:
         """Return the next job's id, 0 if there is none."""
-        first = self.block.next_live(self.at)
+        first = self.block.next_live(self.id)
         return first if first < self.end else 0
 
     def take(self, count: int, below: int, *, is_of_many: bool = False) -> Sequence[Job]:
@@ -88,7 +90,7 @@ class Span:
             until = block.next_gone(first, min(first + left, end))
             runs.append(Run(block, range(first, until)))
             left -= until - first
-            self.at = until
+            self.id = until
         self.live -= count - left
         return taken_of(runs, is_of_many) if block.extra is None else [*TakenJobs(runs)]
 
@@ -98,15 +100,89 @@ class Span:
             ids = [*run]
             yield value, Span(self.block, range(ids[0], ids[-1] + 1), len(ids))
 
-    def cut(self, job_id: int) -> Span | None:
-        """Shorten the span to end before `job_id`. Return the remainder, or None if it has no
-        job."""
-        block, first, end = self.block, self.block.next_live(job_id), self.end
-        self.end, self.live = job_id, block.count(self.at, job_id)
-        return Span(block, range(first, end), block.count(first, end)) if 0 < first < end else None
+
+# One or more ready jobs in a queue, with ids from `id` up to `end`. Code outside this package may
+# also use `live`, `kind`, `state`, `attempt`, `run_at_ms`, `extra`, `ids`, `head`, `count`,
+# `next_ids`, `parts` and `take`, which `Span` describes. An entry whose `head` is 0 is stale. An
+# entry of one job may not record a `take`, so remove it from its queue first.
+QueueEntry = Job | Span
 
 
-def all_spans(state: State) -> Iterator[Span]:
+def queued(entry: JobEntry | QueueEntry) -> QueueEntry:
+    """Return the entry in the form that a queue holds."""
+    return Span(entry) if isinstance(entry, Block) else entry
+
+
+def all_queued(entries: Sequence[JobEntry | QueueEntry]) -> tuple[Sequence[QueueEntry], int]:
+    """Return `queued` of each entry, and the number of their jobs."""
+    if _are_rows(entries):
+        return entries, len(entries)
+    return [*map(queued, entries)], sum([entry.live for entry in entries])
+
+
+def without_stale(entries: Sequence[QueueEntry]) -> Sequence[QueueEntry]:
+    if _are_rows(entries):  # Avoid a function call per row.
+        return [row for row in entries if row.state == READY]
+    return [entry for entry in entries if entry.head()]
+
+
+def none_in(by_job: Mapping[int, object], entries: Sequence[JobEntry | QueueEntry]) -> bool:
+    """Return True if a quick check shows that none of the jobs is in the table `by_job`. False
+    means unknown."""
+    return _are_rows(entries) and by_job.keys().isdisjoint(map(attrgetter("id"), entries))
+
+
+def _are_rows(entries: Sequence[object]) -> TypeGuard[Sequence[Job]]:
+    return set(map(type, entries)) == {Job}
+
+
+def part_of(entry: QueueEntry, start: int, end: int) -> QueueEntry:
+    """Return an entry for the ids from `start` up to `end`, which must lie within `entry`."""
+    if isinstance(entry, Job):
+        return entry
+    return Span(entry.block, range(start, end), entry.block.count(start, end))
+
+
+def split_off(entry: QueueEntry, end: int) -> QueueEntry:
+    """Remove and return the jobs below `end`, where `entry.id < end < entry.end`."""
+    assert isinstance(entry, Span)
+    # It is unknown which jobs are gone, so both parts may overcount. An undercount would make the
+    # queue look empty.
+    front = Span(entry.block, range(entry.id, end), min(end - entry.id, entry.live))
+    entry.id, entry.live = end, min(entry.end - end, entry.live)
+    return front
+
+
+def take_front(
+    entries: deque[QueueEntry], count: int, priority: float, bound: HeadKey | None
+) -> tuple[Sequence[Job], int, list[QueueEntry]]:
+    """Take up to `count` jobs from a queue of one priority, while they sort before `bound`. Return
+    the jobs, the amount by which the sum of `live` fell, and the entries that left the queue."""
+    taken: list[Sequence[Job]] = []
+    rows: list[Job] = []  # The rows that follow the jobs in `taken`.
+    dropped: list[QueueEntry] = []
+    left, removed = count, 0
+    while entries and left > 0:
+        entry = entries[0]
+        if isinstance(entry, Job):
+            if entry.state == READY:
+                if bound is not None and (priority, entry.run_at_ms, entry.id) > bound:
+                    break
+                rows.append(entry)
+                left -= 1
+        else:
+            some = entry.take(left, entry.end_before(priority, bound), is_of_many=count >= MANY)
+            taken += rows, some
+            rows, left = [], left - len(some)
+            removed += len(some)
+            if entry.head():
+                break
+        removed += entry.live
+        dropped.append(entries.popleft())
+    return joined(*taken, rows) if taken else rows, removed, dropped
+
+
+def all_spans(state: State) -> Iterator[QueueEntry]:
     """Iterate over the live jobs that `JobTable.all_rows` leaves out."""
     return map(Span, state.tables.jobs.blocks.values())
 
@@ -194,6 +270,11 @@ def taken_of(runs: Sequence[Run], is_of_many: bool) -> Sequence[Job]:
 
 def ids_of(jobs: Sequence[Job]) -> list[int]:
     return jobs.ids() if isinstance(jobs, TakenJobs) else [job.id for job in jobs]
+
+
+def with_extra(jobs: Sequence[Job]) -> list[Job]:
+    """Return the taken jobs that have an `extra`, without creating rows for the others."""
+    return [] if isinstance(jobs, TakenJobs) else [job for job in jobs if job.extra is not None]
 
 
 def rows_of(jobs: Sequence[Job], state: State) -> Sequence[Job]:

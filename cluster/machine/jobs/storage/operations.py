@@ -1,0 +1,170 @@
+"""Creates, delays, wakes and discards jobs in whatever form they are stored, and estimates the cost
+of bulk requests."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import copy
+from itertools import pairwise
+from typing import TYPE_CHECKING
+
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage import blocks, slices
+from cluster.machine.jobs.storage.blocks import Block
+from cluster.machine.jobs.storage.bulk_fast_paths import block_runs, cancelled_runs
+from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.storage.table import JobEntry
+from cluster.machine.time.replicated_timers import BLOCK_DUE, DEADLINE, DUE, EXPIRE
+from cluster.machine.undo.before_image import BeforeImage
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+ROW_COST = 2  # The cost of changing one job on its own, in the unit of `cancel_cost`.
+WAKE = lifecycle.transitions("due")
+
+
+def create(state: State, like: Job, payloads: list[bytes], effects: Effects) -> list[JobEntry]:
+    """Store new jobs that equal `like` except for id and payload, and return their entries. They go
+    into blocks of bounded size. A remainder, or jobs with large payloads, become rows."""
+    jobs, kind, made = state.tables.jobs, like.kind, list[JobEntry]()
+    shared, lengths = (like.state, like.created_ms, like.run_at_ms), [*map(len, payloads)]
+    for start, end in pairwise(blocks.cuts(lengths)):
+        ids, chunk = range(like.id + start, like.id + end), payloads[start:end]
+        if len(ids) >= blocks.BLOCK_JOBS_MIN:
+            if state.uses_fast_paths:
+                ends = slices.ends_of(lengths[start:end])
+                block = Block(ids[0], kind, b"".join(chunk), ends, *shared, len(ids), len(ids))
+                jobs.add_block(block)
+                made.append(block)
+                continue
+            if like.state == lifecycle.READY:
+                at = len(effects.jobs_ready) + len(made)
+                state.ready_in_bulk.update(range(at, at + len(ids)))
+        rows = [Job(job_id, kind, text, *shared) for job_id, text in enumerate(chunk, ids[0])]
+        jobs.add_all(ids, rows)
+        made += rows
+    return made
+
+
+def ready_alone(state: State, effects: Effects, start: int) -> list[int]:
+    """Return the new jobs in `effects.jobs_ready[start:]` that were not created in bulk.
+
+    The results of commands depend on the answer, so it must be the same without blocks. `create`
+    therefore records the positions of rows that would have been a block in `ready_in_bulk`."""
+    return [
+        entry.id
+        for at, entry in enumerate(effects.jobs_ready[start:], start)
+        if isinstance(entry, Job) and not entry.attempt and at not in state.ready_in_bulk
+    ]
+
+
+def delay(state: State, due_ms: int, made: Sequence[JobEntry]) -> None:
+    """Add the due timers of new jobs: one for all rows and one for all blocks."""
+    for kind, type_ in ((DUE, Job), (BLOCK_DUE, Block)):
+        members = [entry for entry in made if isinstance(entry, type_)]
+        if members:
+            timer = state.timers.add(due_ms, kind, [entry.id for entry in members])
+            for entry in members:
+                entry.timer = timer
+
+
+def _rows_due(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
+    """Make due jobs ready. This inlines `State.make_ready`, because a million jobs may be due at
+    midnight and the node sends no heartbeat meanwhile."""
+    jobs, ready = state.tables.jobs, effects.jobs_ready
+    for job_id in members:
+        job = jobs.row(job_id)
+        if job is None or job.state not in WAKE:
+            continue
+        timer = job.timer
+        if timer is None or timer.due_ms != due_ms:
+            continue
+        queue = job.kind.queue
+        if job.state == lifecycle.SCHEDULED:
+            queue.scheduled -= 1
+        else:
+            queue.retrying -= 1
+        queue.ready += 1
+        job.timer = None
+        job.state = WAKE[job.state]
+        ready.append(job)
+
+
+def _blocks_due(state: State, due_ms: int, members: list[int], effects: Effects) -> None:
+    """Make whole blocks of scheduled jobs ready, without creating rows."""
+    for block in filter(None, map(state.tables.jobs.blocks.get, members)):
+        if block.timer is None or block.timer.due_ms != due_ms:
+            continue
+        state.tables.count_kind(block.kind, block.state, -block.live)
+        block.timer = None
+        block.state = WAKE[block.state]
+        state.tables.count_kind(block.kind, block.state, block.live)
+        effects.jobs_ready.append(block)
+
+
+DUE_HANDLERS = {BLOCK_DUE: _blocks_due, DUE: _rows_due}  # by kind of timer
+
+
+def rearm(state: State) -> None:
+    """After a correction of time, add the timers of the jobs that `all_rows` leaves out."""
+    for block in state.tables.jobs.blocks.values():
+        block.timer, extra = None, block.extra
+        if block.state == lifecycle.SCHEDULED:
+            delay(state, block.run_at_ms, [block])
+        if extra is not None and extra.expires_at_ms:
+            extra.expire_timer = state.timers.add_for_entry(extra.expires_at_ms, EXPIRE, block)
+        if extra is not None and extra.deadline_ms:
+            extra.deadline_timer = state.timers.add_for_entry(extra.deadline_ms, DEADLINE, block)
+        for row in (block.shown or {}).values():
+            row.state, row.extra = block.state, copy(extra)
+            row.run_at_ms, row.created_ms = block.run_at_ms, block.created_ms
+
+
+def discard(state: State, entry: JobEntry) -> list[int]:
+    """Remove the jobs of an entry without ending them, and return their ids. The caller removes
+    their side data."""
+    tables, ids = state.tables, [*entry.ids()]
+    if isinstance(entry, Job):
+        tables.jobs.remove(entry.id)
+        release(state, entry, entry.state)
+        return ids
+    if (extra := entry.extra) is not None:
+        for timer in filter(None, (extra.expire_timer, extra.deadline_timer)):
+            state.timers.drop(timer, len(ids))
+    entry.gone, entry.live = bytearray(b"\x01") * (entry.end - entry.id), 0
+    tables.jobs.take_out(entry, ids, None, state.timers)
+    tables.count_kind(entry.kind, entry.state, -len(ids))
+    entry.kind.jobs -= len(ids)
+    if not entry.kind.jobs:
+        tables.forget_spec(entry.kind)
+    return ids
+
+
+def release(state: State, job: Job, counted_as: int) -> None:
+    """Release the worker, timers and counters of a discarded job that is not in the table."""
+    tables = state.tables
+    if counted_as == lifecycle.RUNNING:
+        state.leave_worker(job)
+    state.timers.release(job)
+    if job.extra is not None:
+        state.timers.release_extra(job.extra)
+        tables.drop_run(job.extra.schedule_id, job.id)
+    tables.count(job, counted_as, -1)
+    tables.release_spec(job.kind)
+
+
+def cancel_cost(state: State, job_ids: list[int]) -> int:
+    """Estimate the work of cancelling these jobs. In a block, a job costs 1, or 2 with keys."""
+    if not block_runs(state, job_ids):
+        return ROW_COST * len(job_ids)
+    return len(job_ids) + sum(map(state.tables.job_keys.jobs.__contains__, job_ids))
+
+
+def restore_cost(state: State, jobs: int, cancelled: BeforeImage | None) -> int:
+    """Estimate the work of undoing a page of `jobs` jobs, in the unit of `cancel_cost`. Pass the
+    page's before-image if its jobs were cancelled."""
+    if cancelled is None or not cancelled_runs(state, cancelled):
+        return ROW_COST * jobs
+    return jobs + len(cancelled.needs)

@@ -1,0 +1,199 @@
+"""Starts the attempts of assigned jobs, in whatever form they are stored.
+
+A row is changed in place. Jobs of a block leave it together, as a slice or as new rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster.machine.effects import Effects
+from cluster.machine.jobs import lifecycle, lock_handover
+from cluster.machine.jobs.assignment_limit_checks import admission, consecutive
+from cluster.machine.jobs.storage import slices
+from cluster.machine.jobs.storage.blocks import Block
+from cluster.machine.jobs.storage.bulk_fast_paths import may_stay_in_slice
+from cluster.machine.jobs.storage.rows import Job, SpecRow
+from cluster.machine.jobs.storage.slices import Slice
+from cluster.machine.jobs.storage.table import JobTable
+from cluster.machine.time.replicated_timers import (
+    OVERDUE,
+    OVERDUE_GRACE_MS,
+)
+from cluster.timerwheel import Timer
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+
+SHARE_JOBS_MIN = 8  # With fewer jobs per worker, splitting a run by worker is no faster.
+ASSIGN = lifecycle.transitions("assign")
+
+
+def start_all(
+    state: State, ids: Sequence[int], holders: Sequence[int], effects: Effects
+) -> list[int]:
+    """Start the next attempt of each job on its worker in `holders`. Returns the refused job
+    ids."""
+    table, at, watch = state.tables.jobs, 0, _OverdueTimers(state)
+    admit = admission(state)
+    refused: list[int] = []
+    while at < len(ids):
+        job = table.find(ids[at])
+        if isinstance(job, Block) and job.state in ASSIGN:
+            at += _start_in_block(
+                state, job, ids, holders, at, admit, watch.timer, refused, effects
+            )
+            continue
+        if (
+            isinstance(job, Job)
+            and job.state in ASSIGN
+            and (admit is None or admit(job.kind, (job.id,), (holders[at],)))
+        ):
+            _start(state, job, holders[at], watch)
+            effects.jobs_assigned.append(job)
+            if state.tables.turns.by_job:
+                lock_handover.start(state, job, effects)
+        else:
+            refused.append(ids[at])
+        at += 1
+    return refused
+
+
+class _OverdueTimers:
+    """One overdue timer for all jobs of an assignment that share a timeout."""
+
+    __slots__ = ("_by_timeout", "_state")
+
+    def __init__(self, state: State) -> None:
+        self._state = state
+        self._by_timeout: dict[int, Timer] = {}
+
+    def timer(self, kind: SpecRow, job_ids: range) -> Timer:
+        timeout_ms, timers = kind.spec.timeout_ms, self._state.timers
+        timer = self._by_timeout.get(timeout_ms)
+        if timer is not None:
+            timers.join(timer, job_ids)
+            return timer
+        due_ms = self._state.now_ms + timeout_ms + OVERDUE_GRACE_MS
+        timer = self._by_timeout[timeout_ms] = timers.add(due_ms, OVERDUE, job_ids)
+        return timer
+
+
+def _start(state: State, job: Job, worker_id: int, watch: _OverdueTimers) -> None:
+    """Begin the next attempt of a job."""
+    job.state = ASSIGN[job.state]
+    if job.id < state.first_own_id and job.attempt < state.attempts_from:
+        job.attempt = state.attempts_from
+    job.attempt += 1
+    job.worker_id = worker_id
+    state.tables.workers[worker_id].running[job.id] = job.attempt
+    job.started_ms = state.now_ms
+    job.timer = watch.timer(job.kind, range(job.id, job.id + 1))
+    queue = job.kind.queue
+    queue.ready -= 1
+    queue.running += 1
+    job.kind.task.running += 1
+    if state.tables.tenants_running:
+        state.tables.count_tenant(job.kind, 1)
+    if job.extra is not None:
+        state.timers.release_expiry(job.extra)
+
+
+def _start_in_block(
+    state: State,
+    block: Block,
+    ids: Sequence[int],
+    holders: Sequence[int],
+    at: int,
+    admit: Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]] | None,
+    overdue: Callable[[SpecRow, range], Timer],
+    refused: list[int],
+    effects: Effects,
+) -> int:
+    """Start the jobs from `ids[at]` on that are consecutive in the block, and return their number.
+    Jobs that `admit` does not let start are added to `refused`."""
+    run = block.run(ids, at)
+    by = holders[at : at + len(run)]
+    begin = run if admit is None else admit(block.kind, run, by)
+    if len(begin) < len(run):
+        refused += sorted({*run}.difference(begin))
+    for some in consecutive(begin) if len(begin) < len(run) else (run,):
+        first = some[0] - run[0]
+        for share, workers in _shares(some, by[first : first + len(some)]):
+            timer = overdue(block.kind, range(share[0], share[0] + len(share)))
+            _start_run(state, block, share, workers, timer, effects, of=ids)
+    return len(run)
+
+
+def _shares(
+    ids: Sequence[int], holders: Sequence[int]
+) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
+    """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
+    is_shared = holders.count(holders[0]) < len(holders)
+    if not is_shared or len(holders) < SHARE_JOBS_MIN * len({*holders}):
+        yield ids, holders
+        return
+    at = 0
+    for _, run in groupby(holders):
+        start, at = at, at + len(list(run))
+        yield ids[start:at], holders[start:at]
+
+
+def _start_run(
+    state: State,
+    block: Block,
+    ids: Sequence[int],
+    holders: Sequence[int],
+    timer: Timer,
+    effects: Effects,
+    *,
+    of: Sequence[int] = (),
+) -> None:
+    """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
+    count, queue, workers = len(ids), block.kind.queue, state.tables.workers
+    attempt = state.first_attempt(ids[0])
+    some = None
+    if (
+        state.uses_fast_paths
+        and (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
+        and holders.count(holders[0]) == count
+        and may_stay_in_slice(state.tables, ids)
+    ):
+        some = block.start_together(ids, holders[0], state.now_ms, timer, attempt)
+    if some is not None:
+        state.tables.jobs.take_out(block, ids, some, state.timers)
+        workers[holders[0]].slices[some.like.id] = some
+        together = _StartedRun(state.tables.jobs, some.ended(), ids)
+        effects.jobs_assigned.add_lazy_run(some.like, count, together)
+    else:
+        rows = block.start(ids, holders, state.now_ms, timer, attempt)
+        state.tables.jobs.take_out(block, ids, rows, state.timers)
+        for job_id, worker_id in zip(ids, holders, strict=True):
+            workers[worker_id].running[job_id] = attempt
+        effects.jobs_assigned.add_run(rows)
+        for job in rows if block.extra is not None else ():
+            if job.extra is not None:
+                state.timers.release_expiry(job.extra)
+    queue.ready -= count
+    queue.running += count
+    block.kind.task.running += count
+    if state.tables.tenants_running:
+        state.tables.count_tenant(block.kind, count)
+
+
+class _StartedRun(Struct, frozen=True, gc=False):
+    """A lazy entry of `StartedAttempts` for jobs of one slice, whose rows are built only on
+    demand."""
+
+    jobs: JobTable
+    some: Slice
+    ids: Sequence[int]
+
+    def each(self) -> list[Job]:
+        """Build the rows. A job that is no longer live has usually completed in the same batch."""
+        rows = zip(self.ids, self.jobs.row_of_each(self.ids), strict=True)
+        return [row or self.some.rows((job_id,), lifecycle.COMPLETED)[0] for job_id, row in rows]
