@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartProcess, StartWorker
-from observed_nodes import ObservedCluster, ObservedNode
+from observed_nodes import ObservedCluster, ObservedNode, StartProcess, StartWorker
 
 from quorate import Scheduler, Worker
 from quorate.cli.access.certificates import issue, make_authority
@@ -71,27 +70,19 @@ async def observed(tmp_path: Path) -> AsyncIterator[ObservedNode]:
 
 
 @pytest.fixture
-async def fake() -> AsyncIterator[FakeCluster]:
-    """A scripted peer for workers that need real threads, signals or processes."""
-    peer = FakeCluster()
-    async with peer.serving():
-        yield peer
-
-
-@pytest.fixture
-async def app(fake: FakeCluster) -> AsyncIterator[Scheduler]:
-    scheduler = Scheduler(fake.urls, retry_seconds=5)
+async def app(observed: ObservedNode) -> AsyncIterator[Scheduler]:
+    scheduler = Scheduler(observed.urls, retry_seconds=5)
     yield scheduler
     await scheduler.close()
 
 
 @pytest.fixture
-async def start_worker(fake: FakeCluster) -> AsyncIterator[StartWorker]:
+async def start_worker(observed: ObservedNode) -> AsyncIterator[StartWorker]:
     """Starts a worker and returns it registered; aborts it at the end of the test."""
     started: list[tuple[Worker, asyncio.Task[None]]] = []
 
     async def start(app: Scheduler | None = None, **options: Any) -> Worker:
-        worker = Worker(app, nodes=fake.urls, **options)
+        worker = Worker(app, nodes=observed.urls, **options)
         task = asyncio.get_running_loop().create_task(worker.run())
         started.append((worker, task))
         worker.task = task  # type: ignore[attr-defined]
@@ -110,7 +101,7 @@ async def start_worker(fake: FakeCluster) -> AsyncIterator[StartWorker]:
 
 
 @pytest.fixture
-async def start_process(fake: FakeCluster, tmp_path: Path) -> AsyncIterator[StartProcess]:
+async def start_process(observed: ObservedNode, tmp_path: Path) -> AsyncIterator[StartProcess]:
     """Starts `quorate worker` as a program, with the tasks of a source text, and returns it
     registered; kills it at the end of the test."""
     started: list[Process] = []
@@ -118,14 +109,18 @@ async def start_process(fake: FakeCluster, tmp_path: Path) -> AsyncIterator[Star
     async def start(source: str, *options: str, **popen: Any) -> Process:
         (tmp_path / "harm.py").write_text(source)
         environment = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
-        environment |= {"PYTHONPATH": f"{ROOT}:{tmp_path}", "QUORATE_NODES": ",".join(fake.urls)}
+        environment |= {
+            "PYTHONPATH": f"{ROOT}:{tmp_path}",
+            "QUORATE_NODES": ",".join(observed.urls),
+        }
+        before = set(observed.workers)
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "quorate", "worker", "harm:app", *options),
             env=environment,
             **{"stderr": PIPE, **popen},
         )
         started.append(process)
-        await fake.until(lambda: fake.workers)
+        await observed.until(lambda: set(observed.workers) - before)
         return process
 
     yield start

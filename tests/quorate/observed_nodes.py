@@ -1,8 +1,8 @@
 """Real nodes whose traffic a test can read and disturb, for the tests of clients and workers.
 
 `ObservedCluster` is the simulated cluster of `quorate.testing`, in virtual time and without
-sockets. Use it unless the code under test runs an event loop of its own, as the command line does.
-Such code needs a socket, which `ObservedNode` provides.
+sockets. Use it unless the test needs real threads, signals or processes, or the code under test
+runs an event loop of its own, as the command line does. `ObservedNode` provides a socket for those.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -27,8 +28,11 @@ from api_fakes import Api
 from cluster.api import build_app
 from cluster.api.errors import ProblemError
 from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.jobs.lookup_and_listing import answer, find_in_memory
 from cluster.api.workers.stream import Connection
+from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
 from cluster.machine.jobs import lifecycle
+from cluster.node import Node
 from cluster.settings import Settings
 from quorate import Handle, Scheduler, Worker
 from quorate.testing.simulation import cluster as simulated_cluster
@@ -44,6 +48,8 @@ TEST_SECONDS_MAX = 300.0  # In virtual time.
 RESULTS = frozenset({"done", "completed", "failed", "released"})  # The frames that end attempts.
 
 Test = Callable[..., Awaitable[None]]
+StartWorker = Callable[..., Awaitable[Worker]]  # The fixture `start_worker`.
+StartProcess = Callable[..., Awaitable[asyncio.subprocess.Process]]  # The fixture `start_process`.
 
 
 class Request(NamedTuple):
@@ -60,8 +66,9 @@ class Request(NamedTuple):
         return json.loads(self.body or b"null")
 
 
-class Traffic:
-    """The HTTP requests that nodes receive, and the faults that the next requests meet."""
+class Observer(ABC):
+    """Records the requests and frames that nodes receive, injects faults into them, and reads the
+    leader's state without a request."""
 
     def __init__(self) -> None:
         self.requests: list[Request] = []
@@ -70,6 +77,17 @@ class Traffic:
         self.page_size = 0  # If set, a page of schedules has at most this many items.
         self.on_answered: Callable[[Request], None] = lambda request: None
         self.scripted: dict[str, Handler] = {}  # Handlers that replace the node's own, by path.
+        self.streams: list[Stream] = []  # In the order in which they were opened.
+        self.lost_frames: set[str] = set()  # Frames of these kinds never reach a worker.
+
+    @property
+    @abstractmethod
+    def leader(self) -> Node: ...
+
+    @abstractmethod
+    async def until(self, condition: Callable[[], object]) -> None: ...
+
+    # -- traffic ---------------------------------------------------------------------------------
 
     @property
     def asked(self) -> list[int]:
@@ -107,9 +125,56 @@ class Traffic:
 
         app.middlewares.insert(0, middleware)
 
+    def _observing_streams(self) -> AbstractContextManager[object]:
+        serve = Connection.serve
 
-class ObservedNode(Traffic):
-    """A `ScriptedNode` on a loopback port. `api` is the test's own client of it."""
+        async def serve_observed(connection: Connection) -> None:
+            self.streams.append(stream := Stream(connection))
+            stream.observe(connection._socket, self.lost_frames)
+            await serve(connection)
+
+        return patch.object(Connection, "serve", serve_observed)
+
+    # -- the leader's state ----------------------------------------------------------------------
+
+    @property
+    def workers(self) -> list[int]:
+        """The ids of the registered workers."""
+        return list(self.leader.raft.state.tables.workers)
+
+    @property
+    def submitted(self) -> int:
+        """The number of jobs that the cluster has accepted."""
+        return self.leader.raft.state.totals.submitted
+
+    def job(self, job_id: int | str) -> dict[str, Any]:
+        """Returns a job as the API shows it, with the `log` of its last attempt."""
+        services = self.leader.services
+        view = find_in_memory(services, int(job_id))
+        assert view is not None
+        return {**json.loads(msgspec.json.encode(answer(services, view))), "log": view.log}
+
+    def status(self, job_id: int | str) -> str:
+        return str(self.job(job_id)["status"])
+
+    async def finished(self, job_id: int | str) -> dict[str, Any]:
+        """Returns the job once it has ended."""
+        await self.until(lambda: int(job_id) not in self.leader.raft.state.tables.jobs)
+        return self.job(job_id)
+
+    def ask_to_stop(self, job_id: int | str) -> None:
+        """Asks a worker on a WebSocket to end a running attempt and to report how it ended."""
+        job = self.leader.raft.state.tables.jobs[int(job_id)]
+        sink = self.leader.registry.sessions[job.worker_id].sink
+        assert sink is not None
+        sink.send_stop([(job.id, job.attempt)])
+
+
+class ObservedNode(Observer):
+    """A `ScriptedNode` on a loopback port. `api` is the test's own client of it.
+
+    The node's clock stands still and its failure detector does not run. The node therefore neither
+    loses a worker nor times out an attempt, however slow the machine is."""
 
     api: Api
 
@@ -124,8 +189,40 @@ class ObservedNode(Traffic):
         async with TestClient(TestServer(node.app)) as client:
             self.api = Api(node, client)
             node.raft.own_url = self.api.url
-            yield
+            with self._observing_streams():
+                yield
         await node.close()
+
+    @property
+    def leader(self) -> ScriptedNode:
+        return self.api.node
+
+    def set_worker_ttl(self, seconds: float) -> None:
+        """Sets the TTL that the node announces to workers that register from now on."""
+        services = self.leader.services
+        services.settings = msgspec.structs.replace(services.settings, worker_ttl_seconds=seconds)
+
+    async def add(self, name: str, payload: Any = None, **fields: Any) -> int:
+        """Submits a job, and returns its id."""
+        return int(await self.api.submit(name=name, payload=payload, **fields))
+
+    def releases(self, job_id: int) -> int:
+        """Returns how often a worker has handed this job back."""
+        commands = self.leader.log.commands()
+        return sum(job_id in each.job_ids for each in commands if isinstance(each, ReleaseJobs))
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Waits until the condition holds. Meanwhile, failed jobs are retried without delay."""
+        async with asyncio.timeout(60):
+            while not condition():
+                self._skip_backoff()
+                await asyncio.sleep(0.01)
+
+    def _skip_backoff(self) -> None:
+        node, jobs = self.leader, self.leader.raft.state.tables.jobs
+        if due := [job.run_at_ms for job in jobs.rows_of(jobs) if job.state == lifecycle.RETRYING]:
+            node.wall.advance(max(min(due) - node.wall.now_ms(), 1))
+            node.log.apply(encode_batch(Batch(node.raft.epoch, node.clock.now_ms(), [])))
 
     async def schedule(self, schedule_id: str) -> Any:
         return await self.api.get(f"/v1/schedules/{schedule_id}")
@@ -179,7 +276,7 @@ class ObservedWorker(SimulatedWorker):
         self.process, self._thread_scheduler = process, world.cluster.turns
 
 
-class ObservedCluster(Traffic):
+class ObservedCluster(Observer):
     """The simulated cluster without workers. The first node leads at the start. It runs only in a
     test that is decorated with `simulation`."""
 
@@ -188,8 +285,6 @@ class ObservedCluster(Traffic):
     def __init__(self) -> None:
         super().__init__()
         self.app = Scheduler(retry_seconds=5)
-        self.streams: list[Stream] = []  # In the order in which they were opened.
-        self.lost_frames: set[str] = set()  # Frames of these kinds never reach a worker.
         self._workers: list[ObservedWorker] = []
 
     @asynccontextmanager
@@ -208,8 +303,6 @@ class ObservedCluster(Traffic):
                         await asyncio.gather(worker.task, return_exceptions=True)
 
     def _patch(self, stack: ExitStack, settings: dict[str, Any]) -> None:
-        serve = Connection.serve
-
         def changed_settings(*arguments: Any) -> Settings:
             return msgspec.structs.replace(settings_of(*arguments), **settings)
 
@@ -218,14 +311,9 @@ class ObservedCluster(Traffic):
             self.observe(app, int(services.settings.data.name.removeprefix("node")) - 1)
             return app
 
-        async def serve_observed(connection: Connection) -> None:
-            self.streams.append(stream := Stream(connection))
-            stream.observe(connection._socket, self.lost_frames)
-            await serve(connection)
-
         stack.enter_context(patch.object(simulated_cluster, "settings_of", changed_settings))
         stack.enter_context(patch("cluster.api_server.build_app", observed_app))
-        stack.enter_context(patch.object(Connection, "serve", serve_observed))
+        stack.enter_context(self._observing_streams())
         for fast_path in ("take", "wait"):  # They would bypass the middleware.
             stack.enter_context(patch.object(Acceptor, fast_path, lambda *_: False))
 
@@ -299,27 +387,10 @@ class ObservedCluster(Traffic):
         self._workers.remove(worker)
         worker.process.kill()
 
-    @property
-    def workers(self) -> list[int]:
-        """The ids of the registered workers."""
-        return list(self.leader.raft.state.tables.workers)
-
-    @property
-    def submitted(self) -> int:
-        """The number of jobs that the cluster has accepted."""
-        return self.leader.raft.state.totals.submitted
-
     async def until_running(self, *handles: Handle[Any]) -> None:
         """Waits until these jobs are assigned. It sends no request."""
         jobs = self.leader.raft.state.tables.jobs
         await self.until(lambda: all(jobs[int(h.id)].state == lifecycle.RUNNING for h in handles))
-
-    def ask_to_stop(self, handle: Handle[Any]) -> None:
-        """Asks a worker on a WebSocket to end a running attempt and to report how it ended."""
-        job = self.leader.raft.state.tables.jobs[int(handle.id)]
-        sink = self.leader.registry.sessions[job.worker_id].sink
-        assert sink is not None
-        self.leader.process.context.copy().run(sink.send_stop, [(job.id, job.attempt)])
 
     async def log_of(self, handle: Handle[Any]) -> str:
         return "".join(each.text for each in await self.app.client.jobs.logs(handle.id))
@@ -345,3 +416,9 @@ def simulation(nodes: int = 1, **settings: Any) -> Callable[[Test], Test]:
         return run
 
     return decorate
+
+
+async def ended(process: asyncio.subprocess.Process) -> str:
+    """Waits for the process to end, and returns its standard error."""
+    _, err = await process.communicate()
+    return err.decode()

@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker
-from observed_nodes import ObservedNode, Request
+from observed_nodes import ObservedNode, Request, StartWorker
 
 from cluster.actors.history.member_removal_check import HistoryAtRisk
 from cluster.consensus import MembershipError
@@ -43,8 +42,8 @@ class Ended(NamedTuple):
         return [json.loads(line) for line in self.out.splitlines()]
 
 
-async def start(fake: FakeCluster | None, *argv: str, **env: str) -> Process:
-    nodes = {"QUORATE_NODES": ",".join(fake.urls)} if fake is not None else {}
+async def start(observed: ObservedNode | None, *argv: str, **env: str) -> Process:
+    nodes = {"QUORATE_NODES": ",".join(observed.urls)} if observed is not None else {}
     environment = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
     environment |= {"PYTHONPATH": str(ROOT), **nodes, **env}
     return await asyncio.create_subprocess_exec(
@@ -52,8 +51,8 @@ async def start(fake: FakeCluster | None, *argv: str, **env: str) -> Process:
     )
 
 
-async def run(fake: FakeCluster | None, *argv: str, **env: str) -> Ended:
-    process = await start(fake, *argv, **env)
+async def run(observed: ObservedNode | None, *argv: str, **env: str) -> Ended:
+    process = await start(observed, *argv, **env)
     out, err = await process.communicate()
     assert process.returncode is not None
     return Ended(process.returncode, out.decode(), err.decode())
@@ -66,41 +65,43 @@ async def typed(capsys: pytest.CaptureFixture[str], nodes: str | list[str], *arg
     return Ended(code, *capsys.readouterr())
 
 
-async def test_submit_and_look(fake: FakeCluster, start_worker: StartWorker) -> None:
+async def test_submit_and_look(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
-    ended = await run(fake, "submit", "simulate", "--payload", '{"execution_time_ms": 1}', "--wait")
+    ended = await run(
+        observed, "submit", "simulate", "--payload", '{"execution_time_ms": 1}', "--wait"
+    )
     assert (ended.code, ended.json[0]["status"]) == (0, "completed")
-    many = await run(fake, "submit", "simulate", "--count", "3", "--tag", "a", "--tag", "b")
+    many = await run(observed, "submit", "simulate", "--count", "3", "--tag", "a", "--tag", "b")
     assert [row["job_id"] for row in many.json] == ["2", "3", "4"]
-    assert fake.jobs[4]["tags"] == ["a", "b"]
-    shown = await run(fake, "jobs", "show", "4")
+    assert observed.job(4)["tags"] == ["a", "b"]
+    shown = await run(observed, "jobs", "show", "4")
     assert shown.json[0]["name"] == "simulate"
-    listed = await run(fake, "jobs", "list", "--limit", "2", "--json")
-    assert [row["job_id"] for row in listed.json] == ["1", "2"]
+    listed = await run(observed, "jobs", "list", "--limit", "2", "--json")
+    assert [row["job_id"] for row in listed.json] == ["4", "3"]
 
 
-async def test_exit_codes(fake: FakeCluster, start_worker: StartWorker) -> None:
+async def test_exit_codes(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
     failing = ("submit", "simulate", "--payload", '{"fail_rate": 1}', "--max-retries", "0")
     runs = await asyncio.gather(
-        run(fake, *failing, "--wait"),
-        run(fake, "jobs", "show", "99"),
-        run(fake, "submit", "simulate", "--payload", "{nonsense"),
-        run(fake, "jobs", "frobnicate"),
-        run(fake, "submit", "simulate", "--delay", "soon"),
+        run(observed, *failing, "--wait"),
+        run(observed, "jobs", "show", "99"),
+        run(observed, "submit", "simulate", "--payload", "{nonsense"),
+        run(observed, "jobs", "frobnicate"),
+        run(observed, "submit", "simulate", "--delay", "soon"),
         run(None, "stats", "--nodes", "http://127.0.0.1:1", "--retry-seconds", "0.1"),
-        run(fake, "worker", "no_such_module"),
-        run(fake, "worker", QUORATE_SLOTS="many"),
-        run(fake, "dlq", "purge"),
-        run(fake, "jobs"),
-        run(fake, "jobs", "list", "--limit", "0"),
-        run(fake, "dev", "--http-base", "70000", "--raft-base", str(free_port())),
-        run(fake, "jobs", "show", "../cluster"),
+        run(observed, "worker", "no_such_module"),
+        run(observed, "worker", QUORATE_SLOTS="many"),
+        run(observed, "dlq", "purge"),
+        run(observed, "jobs"),
+        run(observed, "jobs", "list", "--limit", "0"),
+        run(observed, "dev", "--http-base", "70000", "--raft-base", str(free_port())),
+        run(observed, "jobs", "show", "../cluster"),
     )
     assert [ended.code for ended in runs] == [1, 1, 2, 2, 2, 1, 2, 2, 2, 2, 2, 2, 1]
     for ended in runs[1:]:
         assert "Traceback" not in ended.err
-    assert runs[1].err == "quorate: there is no such job\n"
+    assert runs[1].err == "quorate: no job has the id 99\n"
     assert (
         runs[6].err == "quorate: cannot import 'no_such_module': No module named 'no_such_module'\n"
     )
@@ -160,9 +161,9 @@ def test_what_is_wrong_with_an_argument_is_said(
     assert capsys.readouterr().err == f"quorate: {said}\n"
 
 
-async def test_every_flag_has_a_variable(fake: FakeCluster) -> None:
+async def test_every_flag_has_a_variable(observed: ObservedNode) -> None:
     ended = await run(
-        fake,
+        observed,
         "submit",
         "simulate",
         QUORATE_SUBMIT_QUEUE="mail",
@@ -170,36 +171,38 @@ async def test_every_flag_has_a_variable(fake: FakeCluster) -> None:
         QUORATE_SUBMIT_TAG="x,y",
     )
     assert ended.code == 0
-    assert [(job["queue"], job["tags"]) for job in fake.jobs.values()] == [("mail", ["x", "y"])] * 2
+    assert [(job["queue"], job["tags"]) for job in map(observed.job, (1, 2))] == [
+        ("mail", ["x", "y"])
+    ] * 2
 
 
-async def test_reads_name_their_level(fake: FakeCluster) -> None:
-    await run(fake, "jobs", "list", "--consistency", "linearizable")
-    await run(fake, "--consistency", "stale", "stats")
-    await run(fake, "workers", "list", QUORATE_CONSISTENCY="leader")
-    await run(fake, "submit", "simulate", "--consistency", "stale")  # means nothing to a write
-    assert fake.levels == [
+async def test_reads_name_their_level(observed: ObservedNode) -> None:
+    await run(observed, "jobs", "list", "--consistency", "linearizable")
+    await run(observed, "--consistency", "stale", "stats")
+    await run(observed, "workers", "list", QUORATE_CONSISTENCY="leader")
+    await run(observed, "submit", "simulate", "--consistency", "stale")  # means nothing to a write
+    assert [(each.path, each.consistency) for each in observed.requests] == [
         ("/v1/jobs", "linearizable"),
         ("/v1/stats", "stale"),
         ("/v1/workers", "leader"),
         ("/v1/jobs/batch", None),
     ]
     for ended in (
-        await run(fake, "stats", "--consistency", "perhaps"),
-        await run(fake, "stats", QUORATE_CONSISTENCY="perhaps"),
+        await run(observed, "stats", "--consistency", "perhaps"),
+        await run(observed, "stats", QUORATE_CONSISTENCY="perhaps"),
     ):
         assert (ended.code, "linearizable" in ended.err) == (2, True)
 
 
-async def test_cluster_views(fake: FakeCluster, start_worker: StartWorker) -> None:
+async def test_cluster_views(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker(name="me")
     status, workers, stats, cancelled = await asyncio.gather(
-        run(fake, "cluster", "status"),
-        run(fake, "workers", "list"),
-        run(fake, "stats"),
-        run(fake, "schedules", "create", "sweep", "--every", "5m", "--id", "s"),
+        run(observed, "cluster", "status"),
+        run(observed, "workers", "list"),
+        run(observed, "stats"),
+        run(observed, "schedules", "create", "sweep", "--every", "5m", "--id", "s"),
     )
-    assert status.json[0]["term"] == 3
+    assert status.json[0]["term"] == 1
     assert workers.json[0]["name"] == "me"
     assert "jobs_by_status" in stats.json[0]
     assert cancelled.json[0]["every_seconds"] == 300
@@ -323,7 +326,7 @@ def app_file(folder: Path, body: str) -> None:
 
 
 async def test_sigterm_finishes_hands_back_and_exits_zero(
-    fake: FakeCluster, tmp_path: Path
+    observed: ObservedNode, tmp_path: Path
 ) -> None:
     app_file(
         tmp_path,
@@ -332,22 +335,24 @@ async def test_sigterm_finishes_hands_back_and_exits_zero(
         "    return 'finished'\n"
         "@app.task()\nasync def endless() -> None:\n    await asyncio.Event().wait()\n",
     )
-    quick, endless, command = fake.add("quick"), fake.add("endless"), fake.add("command")
-    fake.jobs[command]["payload"] = {"command": f"echo $$ > {tmp_path}/pid; sleep 100"}
+    quick, endless = await observed.add("quick"), await observed.add("endless")
+    command = await observed.add("command", {"command": f"echo $$ > {tmp_path}/pid; sleep 100"})
     process = await start(
-        fake, "worker", "jobs_app:app", "--grace-seconds", "0.3", PYTHONPATH=f"{ROOT}:{tmp_path}"
+        observed,
+        "worker",
+        "jobs_app:app",
+        "--grace-seconds",
+        "0.3",
+        PYTHONPATH=f"{ROOT}:{tmp_path}",
     )
-    await fake.until(lambda: fake.status(command) == "running")
-    async with asyncio.timeout(60):
-        while not (tmp_path / "pid").exists():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
+    await observed.until((tmp_path / "pid").exists)
     process.send_signal(signal.SIGTERM)
     _, err = await process.communicate()
     assert process.returncode == 0, err.decode()
-    assert fake.jobs[quick]["output"] == "finished"
-    assert (fake.jobs[endless]["status"], fake.jobs[endless]["released"]) == ("pending", 1)
-    assert (fake.jobs[command]["status"], fake.jobs[command]["failures"]) == ("pending", 0)
-    assert fake.workers == {}
+    assert observed.job(quick)["output"] == "finished"
+    assert (observed.job(endless)["status"], observed.releases(endless)) == ("pending", 1)
+    assert (observed.job(command)["status"], observed.job(command)["failures"]) == ("pending", 0)
+    assert observed.workers == []
     group = int((tmp_path / "pid").read_text())
     stat = Path(f"/proc/{group}/stat")
     assert not stat.exists() or stat.read_text().rpartition(")")[2].split()[0] == "Z"
@@ -368,17 +373,17 @@ async def test_signals_that_come_at_once_are_one(monkeypatch: pytest.MonkeyPatch
         undo()
 
 
-async def test_a_second_signal_aborts_at_once(fake: FakeCluster, tmp_path: Path) -> None:
+async def test_a_second_signal_aborts_at_once(observed: ObservedNode, tmp_path: Path) -> None:
     app_file(
         tmp_path,
         "@app.task()\ndef stuck() -> None:\n    import time\n    time.sleep(100)\n",
     )
-    job_id = fake.add("stuck")
-    process = await start(fake, "worker", "jobs_app:app", PYTHONPATH=f"{ROOT}:{tmp_path}")
-    await fake.until(lambda: fake.status(job_id) == "running")
-    link = fake.workers["w1"]
+    job_id = await observed.add("stuck")
+    process = await start(observed, "worker", "jobs_app:app", PYTHONPATH=f"{ROOT}:{tmp_path}")
+    await observed.until(lambda: observed.status(job_id) == "running")
+    (link,) = observed.streams
     process.send_signal(signal.SIGINT)
-    await fake.until(lambda: ["drain"] in link.frames)
+    await observed.until(lambda: ["drain"] in link.frames)
     await asyncio.sleep(stop_signals.SAME_SECONDS)  # sooner it would be the same signal
     process.send_signal(signal.SIGINT)
     _, err = await process.communicate()
@@ -386,8 +391,8 @@ async def test_a_second_signal_aborts_at_once(fake: FakeCluster, tmp_path: Path)
     assert b"aborted" in err
 
 
-async def test_dev_names_the_port_that_is_taken(fake: FakeCluster) -> None:
-    taken = fake.urls[0].rpartition(":")[2]
+async def test_dev_names_the_port_that_is_taken(observed: ObservedNode) -> None:
+    taken = observed.urls[0].rpartition(":")[2]
     ended = await run(None, "dev", "--http-base", taken, "--raft-base", str(free_port()))
     assert ended.code == 2
     assert f"port {taken} is not free" in ended.err
@@ -395,7 +400,7 @@ async def test_dev_names_the_port_that_is_taken(fake: FakeCluster) -> None:
 
 @pytest.mark.parametrize("by_variable", [False, True])
 async def test_the_worker_points_the_application_at_its_own_nodes(
-    fake: FakeCluster, tmp_path: Path, by_variable: bool
+    observed: ObservedNode, tmp_path: Path, by_variable: bool
 ) -> None:
     """The app names other nodes; schedules and jobs submitted by jobs must not go there."""
     app_file(
@@ -404,18 +409,19 @@ async def test_the_worker_points_the_application_at_its_own_nodes(
         "@app.every(60, id='often')\n@app.task()\nasync def parent() -> None:\n"
         "    await app.submit('simulate', queue='children')\n",
     )
-    parent = fake.add("parent")
-    flag = () if by_variable else ("--nodes", ",".join(fake.urls))
+    parent = await observed.add("parent")
+    schedules = observed.leader.raft.state.tables.schedules
+    flag = () if by_variable else ("--nodes", ",".join(observed.urls))
     process = await start(
-        fake if by_variable else None,
+        observed if by_variable else None,
         *("worker", "jobs_app:app", *flag),
         PYTHONPATH=f"{ROOT}:{tmp_path}",
     )
-    await fake.until(lambda: fake.status(parent) == "completed" and fake.schedules)
+    await observed.until(lambda: observed.status(parent) == "completed" and schedules)
     process.terminate()
     await process.communicate()
-    assert [job["name"] for job in fake.jobs.values()] == ["parent", "simulate"]
-    assert list(fake.schedules) == ["often"]
+    assert [job["name"] for job in map(observed.job, (1, 2))] == ["parent", "simulate"]
+    assert list(schedules) == ["often"]
 
 
 async def test_jobs_are_cancelled_and_retried_by_filter(capsys: pytest.CaptureFixture[str]) -> None:
@@ -459,15 +465,15 @@ def test_common_options_are_accepted_everywhere_and_shown_where_they_matter(comm
     ],
 )
 async def test_a_pipe_can_get_a_table(
-    fake: FakeCluster,
+    observed: ObservedNode,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
     variable: str,
     argv: str,
     is_json: bool,
 ) -> None:
-    await typed(capsys, fake.urls, "submit", "simulate")
+    await typed(capsys, observed.urls, "submit", "simulate")
     monkeypatch.setenv("QUORATE_JSON", variable)
-    listed = await typed(capsys, fake.urls, *argv.split())
+    listed = await typed(capsys, observed.urls, *argv.split())
     assert listed.code == 0 and "simulate" in listed.out
     assert listed.out.startswith("{") == is_json

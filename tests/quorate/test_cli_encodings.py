@@ -10,8 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker
-from observed_nodes import ObservedNode
+from observed_nodes import ObservedNode, StartWorker
 
 from quorate import Scheduler
 from quorate.cli import main
@@ -34,7 +33,7 @@ async def run(monkeypatch: pytest.MonkeyPatch, kind: type[io.TextIOWrapper], *ar
 
 async def test_a_result_is_printed_with_escapes(
     app: Scheduler,
-    fake: FakeCluster,
+    observed: ObservedNode,
     start_worker: StartWorker,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -43,7 +42,7 @@ async def test_a_result_is_printed_with_escapes(
         return ["Grüße", "😀", "a\\b"]
 
     await start_worker(app)
-    submit = ("submit", "greet", "--wait", "--nodes", fake.urls[0])
+    submit = ("submit", "greet", "--wait", "--nodes", observed.urls[0])
     row = json.loads(await run(monkeypatch, io.TextIOWrapper, *submit))
     assert row["output"] == ["Grüße", "😀", "a\\b"]
     shown = await run(monkeypatch, Terminal, *submit)

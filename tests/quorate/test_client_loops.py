@@ -7,7 +7,7 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from fake_cluster import FakeCluster
+from observed_nodes import ObservedNode
 
 from quorate import Client, ClientClosed, OutcomeUnknown, Unavailable
 from quorate.clients.connection.event_loop_local import PerLoop
@@ -20,9 +20,9 @@ THREADS = 8
 
 
 async def test_eight_threads_with_a_loop_each_share_a_client(
-    fake: FakeCluster, caplog: pytest.LogCaptureFixture
+    observed: ObservedNode, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client = Client(fake.urls, retry_seconds=5)
+    client = Client(observed.urls, retry_seconds=5)
 
     async def work() -> list[str]:
         handles = await asyncio.gather(*(client.submit("simulate") for _ in range(20)))
@@ -38,7 +38,7 @@ async def test_eight_threads_with_a_loop_each_share_a_client(
             *(loop.run_in_executor(pool, thread) for _ in range(THREADS)), work()
         )
     ids = [job_id for part in found for job_id in part]
-    assert len(ids) == len(set(ids)) == len(fake.jobs) == THREADS * 40 + 20
+    assert len(ids) == len(set(ids)) == observed.submitted == THREADS * 40 + 20
     await client.close()
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedNode, StartWorker
 
 from quorate.testing import eager
 from quorate.utils import django_connections
@@ -31,7 +31,7 @@ def examples(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 async def test_django(
-    fake: FakeCluster,
+    observed: ObservedNode,
     start_worker: StartWorker,
     site_database: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -46,11 +46,11 @@ async def test_django(
 
     clear_url_caches()  # another test may have had this module, too
 
-    site.app.use_nodes(fake.urls)
+    site.app.use_nodes(observed.urls)
     await asyncio.to_thread(call_command, "migrate", verbosity=0)
     await start_worker(site.app)
     answer = await asyncio.to_thread(Client().post, "/users/ann")
-    await finished(fake, answer.json()["job"])
+    await observed.finished(answer.json()["job"])
     answer = await asyncio.to_thread(Client().get, f"/jobs/{answer.json()['job']}")
     assert answer.json() == {"status": "completed", "output": "welcome, Ann"}
 
@@ -87,20 +87,20 @@ def test_a_worker_sets_up_the_project_of_django_that_is_named(tmp_path: Path) ->
     assert (run.stdout, run.stderr) == ("shop_tasks:app\n", "")
 
 
-async def test_fastapi(fake: FakeCluster, start_worker: StartWorker) -> None:
+async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> None:
     pytest.importorskip("fastapi")
     service = importlib.import_module("fastapi_service")
-    service.app.use_nodes(fake.urls)
+    service.app.use_nodes(observed.urls)
     await start_worker(service.app)
     async with service.lifespan(service.api):
         job_id = (await service.order(service.Report(year=2026)))["job"]
-        await finished(fake, job_id)
+        await observed.finished(job_id)
         assert (await service.look(job_id))["report"] == "report-2026.pdf"
 
 
 @in_own_process  # Sentry patches logging, threads and every HTTP client.
 async def test_sentry(
-    fake: FakeCluster, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sentry_sdk = pytest.importorskip("sentry_sdk")
     events: list[dict[str, Any]] = []
@@ -117,9 +117,8 @@ async def test_sentry(
     client = sentry_sdk.get_client()
     client.transport = Kept(client.options)
     await start_worker(worker.app)
-    job_id = fake.add("divide", 0, max_retries=0)
-    await fake.dispatch()
-    await finished(fake, job_id)
+    job_id = await observed.add("divide", 0, max_retries=0)
+    await observed.finished(job_id)
     (event,) = events
     assert event["exception"]["values"][0]["type"] == "ZeroDivisionError"
     tags = {"task": "divide", "job_id": str(job_id), "attempt": 1, "queue": "default"}

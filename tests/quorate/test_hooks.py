@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedCluster, ObservedNode, StartWorker, simulation
 
 from quorate import Context, Scheduler
 from quorate.application.lifecycle_hooks import HookFailed
@@ -48,9 +48,7 @@ def work() -> None:
 
 
 @pytest.fixture
-def module(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fake: FakeCluster
-) -> Iterator[ModuleType]:
+def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModuleType]:
     (tmp_path / "hook_tasks.py").write_text(MODULE)
     monkeypatch.setenv("HOOKS_FILE", str(tmp_path / "said"))
     monkeypatch.syspath_prepend(tmp_path)
@@ -62,7 +60,7 @@ def module(
 
 @pytest.mark.parametrize("kind", ["async", "thread"])
 async def test_hooks_run_around_each_job_where_it_runs(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, kind: str
+    observed: ObservedNode, app: Scheduler, start_worker: StartWorker, kind: str
 ) -> None:
     said: list[Any] = []
     threads: set[int] = set()
@@ -99,52 +97,51 @@ async def test_hooks_run_around_each_job_where_it_runs(
 
     await start_worker(app, slots=1)
     good = await app.submit(kind, 5)
-    assert (await finished(fake, good.id))["output"] == 4
+    assert (await observed.finished(good.id))["output"] == 4
     bad = await app.submit(kind, 0, max_retries=0)
-    assert (await finished(fake, bad.id))["error_type"] == "ZeroDivisionError"
+    assert (await observed.finished(bad.id))["error_type"] == "ZeroDivisionError"
     assert [what for what, _ in said] == ["before", "after"] * 2
     assert said[1] == ("after", "None")
     assert "ZeroDivisionError" in said[3][1]
     assert len(threads) == 1
 
 
-async def test_a_worker_begins_and_ends_with_its_hooks(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
+@simulation()
+async def test_a_worker_begins_and_ends_with_its_hooks(cluster: ObservedCluster) -> None:
     said: list[str] = []
 
-    @app.hooks.worker_start
+    @cluster.app.hooks.worker_start
     async def open_pool() -> None:
         await asyncio.sleep(0)
-        said.append(f"open, {len(fake.workers)} workers")
+        said.append(f"open, {len(cluster.workers)} workers")
 
-    @app.hooks.process_start
+    @cluster.app.hooks.process_start
     def set_up() -> None:
         said.append("set up")
 
-    @app.hooks.worker_stop
+    @cluster.app.hooks.worker_stop
     def close_pool() -> None:
         said.append("close")
 
-    worker = await start_worker(app)
+    worker = await cluster.start_worker()
     worker.stop()
-    await worker.task  # type: ignore[attr-defined]
+    await worker.task
     assert said == ["open, 0 workers", "set up", "close"]
 
-    @app.hooks.worker_start
+    @cluster.app.hooks.worker_start
     def breaks() -> None:
         raise OSError("no database")
 
     with pytest.raises(HookFailed, match="the hook breaks failed: OSError: no database"):
-        await start_worker(app)
+        await cluster.start_worker()
 
 
 async def test_a_process_has_hooks_of_its_own(
-    fake: FakeCluster, module: ModuleType, start_worker: StartWorker, tmp_path: Path
+    observed: ObservedNode, module: ModuleType, start_worker: StartWorker, tmp_path: Path
 ) -> None:
-    job_id = fake.add("work")
+    job_id = await observed.add("work")
     worker = await start_worker(module.app, processes=1)
-    await finished(fake, job_id)
+    await observed.finished(job_id)
     worker.stop()
     await worker.task  # type: ignore[attr-defined]
     said = [json.loads(line) for line in (tmp_path / "said").read_text().splitlines()]

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedCluster, ObservedNode, StartWorker, simulation
 
 from quorate import Context, Scheduler
 from quorate.clients.texts import print_any_text
@@ -34,7 +34,7 @@ def stdout() -> Iterator[None]:
 
 @pytest.mark.parametrize("kind", ["async", "thread"])
 async def test_logging_and_prints_of_a_job_are_in_its_log_and_in_no_other(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, stdout: None, kind: str
+    observed: ObservedNode, app: Scheduler, start_worker: StartWorker, stdout: None, kind: str
 ) -> None:
     def say(name: str, ctx: Context) -> None:
         app_log.warning("mail to %s", name)
@@ -51,7 +51,7 @@ async def test_logging_and_prints_of_a_job_are_in_its_log_and_in_no_other(
     await start_worker(app, log_prints=True)
     jobs = [await app.submit(kind, name) for name in ("ann", "bob")]
     for job, name in zip(jobs, ("ann", "bob"), strict=True):
-        log = (await finished(fake, job.id))["log"].splitlines()
+        log = (await observed.finished(job.id))["log"].splitlines()
         assert log == [
             f"WARNING mail to {name}",
             f"printed by {name}",
@@ -60,16 +60,17 @@ async def test_logging_and_prints_of_a_job_are_in_its_log_and_in_no_other(
         ]
 
 
+@simulation()
 async def test_each_failed_attempt_is_one_error_record_with_its_traceback(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, caplog: pytest.LogCaptureFixture
+    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @app.task(retry={"strategy": "fixed", "base_seconds": 0.01})
+    @cluster.app.task(retry={"strategy": "fixed", "base_seconds": 0.01})
     async def busy() -> None:
         raise ConnectionError("busy")
 
     job = await busy.submit(max_retries=1)
-    await start_worker(app)
-    await finished(fake, job.id)
+    await cluster.start_worker()
+    await cluster.finished(job.id)
     first, second = failures(caplog)
     fields = [(record.__dict__["job_id"], record.__dict__["task"]) for record in (first, second)]
     assert fields == [(job.id, "busy")] * 2
@@ -83,7 +84,7 @@ async def test_each_failed_attempt_is_one_error_record_with_its_traceback(
 @pytest.mark.parametrize("kind", ["async", "thread"])
 @pytest.mark.usefixtures("no_pauses")
 async def test_the_record_of_a_timeout_says_where_the_function_was(
-    fake: FakeCluster,
+    observed: ObservedNode,
     app: Scheduler,
     start_worker: StartWorker,
     caplog: pytest.LogCaptureFixture,
@@ -103,7 +104,7 @@ async def test_the_record_of_a_timeout_says_where_the_function_was(
 
     await start_worker(app)
     job = await app.submit(kind, timeout=0.1, max_retries=0)
-    assert (await finished(fake, job.id))["error_type"] == "timeout"
+    assert (await observed.finished(job.id))["error_type"] == "timeout"
     (record,) = failures(caplog)
     assert record.exc_info is not None
     place = record.exc_info[2]
@@ -111,14 +112,15 @@ async def test_the_record_of_a_timeout_says_where_the_function_was(
     assert place.tb_frame.f_code.co_name in ("waits", "spins")
 
 
+@simulation()
 async def test_a_cancelled_job_is_no_error(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, caplog: pytest.LogCaptureFixture
+    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    job_id = fake.add("simulate", {"execution_time_ms": 600_000})
-    worker = await start_worker(app)
-    await fake.until(lambda: fake.status(job_id) == "running")
-    await app.handle(str(job_id)).cancel()
-    await fake.until(lambda: not worker.running)
+    job_id = (await cluster.app.submit("simulate", {"execution_time_ms": 600_000})).id
+    worker = await cluster.start_worker()
+    await cluster.until(lambda: cluster.status(job_id) == "running")
+    await cluster.app.handle(job_id).cancel()
+    await cluster.until(lambda: not worker.running)
     assert failures(caplog) == []
 
 
@@ -162,12 +164,13 @@ class BrokenError(Exception):
         raise LookupError(name)
 
 
+@simulation()
 async def test_what_cannot_be_logged_does_not_fail_the_job(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(logging, "raiseExceptions", False)  # it would complain on stderr
 
-    @app.task(max_retries=0)
+    @cluster.app.task(max_retries=0)
     async def work(ctx: Context) -> None:
         app_log.warning("row %s", Broken())
         app_log.warning(Broken())
@@ -178,8 +181,8 @@ async def test_what_cannot_be_logged_does_not_fail_the_job(
         except BrokenError:
             app_log.exception("no trace")
 
-    await start_worker(app)
-    job = await finished(fake, (await work.submit()).id)
+    await cluster.start_worker()
+    job = await cluster.finished((await work.submit()).id)
     assert job["status"] == "completed"
     # Python writes the traceback from 3.13 on.
     assert [line for line in job["log"].splitlines() if line.startswith(("WARNING", "ERROR"))] == [

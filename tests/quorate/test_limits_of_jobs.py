@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedNode, StartWorker
 
 from quorate import Worker
 from quorate.executors import JobLimits
@@ -57,46 +57,54 @@ def _has_sandbox() -> bool:
     return True
 
 
-async def command(fake: FakeCluster, text: str) -> dict[str, Any]:
-    job_id = fake.add("command", {"command": text}, max_retries=0)
-    await fake.dispatch()
-    return await finished(fake, job_id)
+async def command(observed: ObservedNode, text: str) -> dict[str, Any]:
+    job_id = await observed.add("command", {"command": text}, max_retries=0)
+    return await observed.finished(job_id)
 
 
 async def test_commands_have_limits_and_signals_as_ever(
-    fake: FakeCluster, start_worker: StartWorker
+    observed: ObservedNode, start_worker: StartWorker
 ) -> None:
     await start_worker(limits=LIMITS)
-    told = await command(fake, "ulimit -n; ulimit -t; yes | head -n 1")
+    told = await command(observed, "ulimit -n; ulimit -t; yes | head -n 1")
     assert told["output"]["stdout"].split() == ["64", "1", "y"]
-    assert (await command(fake, "while :; do :; done"))["error_type"] == "CommandFailed"
+    assert (await command(observed, "while :; do :; done"))["error_type"] == "CommandFailed"
 
 
 @pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock")
 async def test_a_sandbox_writes_temporary_files_only(
-    fake: FakeCluster, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     temporary = tmp_path / "temporary"
     temporary.mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
     await start_worker(sandbox=True)
-    assert (await command(fake, "f=$(mktemp) && rm $f"))["status"] == "completed"
+    assert (await command(observed, "f=$(mktemp) && rm $f"))["status"] == "completed"
     moved = "cd $TMPDIR && mkdir a b && touch a/y && ln a/y b/y && rm -r a b"  # as os.rename moves
-    assert (await command(fake, moved))["status"] == "completed"
-    assert (await command(fake, f"touch {HERE}/file"))["status"] == "failed"
+    assert (await command(observed, moved))["status"] == "completed"
+    assert (await command(observed, f"touch {HERE}/file"))["status"] == "failed"
     assert not (HERE / "file").exists()
 
 
 async def test_functions_with_a_process_have_them_too(
-    fake: FakeCluster, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tmp_path / "limited_tasks.py").write_text(MODULE)
     monkeypatch.syspath_prepend(tmp_path)
     import limited_tasks  # type: ignore[import-not-found]
 
-    ids = [fake.add(*job, max_retries=0) for job in (("asks", 1), ("asks", 4_000), ("computes",))]
+    ids = [
+        await observed.add(*job, max_retries=0)
+        for job in (("asks", 1), ("asks", 4_000), ("computes",))
+    ]
     await start_worker(limited_tasks.app, limits=LIMITS, slots=1)
-    fits, too_large, too_long = [await finished(fake, job_id) for job_id in ids]
+    fits, too_large, too_long = [await observed.finished(job_id) for job_id in ids]
     assert fits["output"] == [64, 1_000_000]
     assert too_large["error_type"] == "MemoryError"
     assert "more CPU time than its limit allows" in too_long["error_message"]
@@ -105,7 +113,10 @@ async def test_functions_with_a_process_have_them_too(
 
 @pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock")
 async def test_functions_with_a_process_are_in_the_sandbox_too(
-    fake: FakeCluster, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tmp_path / "held_tasks.py").write_text(MODULE)
     (tmp_path / "temporary").mkdir()
@@ -113,31 +124,31 @@ async def test_functions_with_a_process_are_in_the_sandbox_too(
     monkeypatch.syspath_prepend(tmp_path)
     import held_tasks  # type: ignore[import-not-found]
 
-    job_id = fake.add("escapes", str(HERE), max_retries=0)
+    job_id = await observed.add("escapes", str(HERE), max_retries=0)
     await start_worker(held_tasks.app, sandbox=True, slots=1)
-    assert (await finished(fake, job_id))["output"] == ["Permission denied"]
+    assert (await observed.finished(job_id))["output"] == ["Permission denied"]
     del sys.modules["held_tasks"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="no other system has such a killer")
 async def test_a_machine_without_memory_ends_a_job_before_its_worker(
-    fake: FakeCluster, start_worker: StartWorker
+    observed: ObservedNode, start_worker: StartWorker
 ) -> None:
     own = int(Path("/proc/self/oom_score_adj").read_text())
     await start_worker()
     until_told = f"until [ $(cat /proc/self/oom_score_adj) -gt {own} ]; do sleep 0.01; done"
-    job = await command(fake, until_told)
+    job = await command(observed, until_told)
     assert job["status"] == "completed"
 
 
 async def test_commands_can_be_bound_to_queues(
-    fake: FakeCluster, start_worker: StartWorker
+    observed: ObservedNode, start_worker: StartWorker
 ) -> None:
     worker = await start_worker(
         name="w", built_in_queues={"command": ["ops"]}, labels={"zone": "eu"}, resources={"cpu": 2}
     )
-    await fake.until(lambda: len(fake.workers) == 2)
-    offers = {link.hello["name"]: link.hello for link in fake.workers.values()}
+    await observed.until(lambda: len(observed.workers) == 2)
+    offers = {link.offer["name"]: link.offer for link in observed.streams}
     assert (offers["w"]["queues"], offers["w"]["tasks"]) == (["default"], ["http", "simulate"])
     assert (offers["w-command"]["queues"], offers["w-command"]["tasks"]) == (["ops"], ["command"])
     assert offers["w-command"]["labels"] == {"zone": "eu"}  # and not the same two cores again
@@ -146,15 +157,15 @@ async def test_commands_can_be_bound_to_queues(
     assert first.startswith("whoever may submit to default can send HTTP requests")
     assert second.startswith("whoever may submit to ops can run shell commands as user")
     worker.stop()
-    await fake.until(lambda: not fake.workers)  # both said goodbye
+    await observed.until(lambda: not observed.workers)  # both said goodbye
 
 
 async def test_built_in_tasks_can_be_switched_off(
-    fake: FakeCluster, start_worker: StartWorker
+    observed: ObservedNode, start_worker: StartWorker
 ) -> None:
     await start_worker(without=["command"])
-    (link,) = fake.workers.values()
-    assert link.hello["tasks"] == ["http", "simulate"]
+    (link,) = observed.streams
+    assert link.offer["tasks"] == ["http", "simulate"]
 
 
 @pytest.mark.parametrize(

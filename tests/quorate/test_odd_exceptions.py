@@ -6,9 +6,8 @@ import logging
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedCluster, simulation
 
-from quorate import Scheduler
 from quorate.application.attempts.exception_reports import (
     EXCEPTIONS_MAX,
     RECORD_CHARS_MAX,
@@ -43,35 +42,37 @@ class Interrupts(Exception):
 
 
 @pytest.mark.parametrize("kind", [Coded, LooksUp, RaisesItself, Interrupts])
+@simulation()
 async def test_an_odd_exception_fails_its_job_alone(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, kind: type[Exception]
+    cluster: ObservedCluster, kind: type[Exception]
 ) -> None:
-    @app.task(max_retries=0)
+    @cluster.app.task(max_retries=0)
     async def fail() -> None:
         raise kind("no")
 
-    worker = await start_worker(app, slots=1)
-    job = await finished(fake, (await fail.submit()).id)
+    worker = await cluster.start_worker(slots=1)
+    job = await cluster.finished((await fail.submit()).id)
     assert (job["status"], job["error_type"], job["attempt"]) == ("failed", kind.__name__, 1)
-    assert (await (await app.submit("simulate")).wait(60)).status == "completed"
+    assert (await (await cluster.app.submit("simulate")).wait(60)).status == "completed"
     assert worker.finished_count == 2
 
 
+@simulation()
 async def test_a_broken_filter_of_the_log_does_not_keep_a_failure_secret(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    cluster: ObservedCluster,
 ) -> None:
     def broken(record: logging.LogRecord) -> bool:
         raise LookupError(record)
 
-    @app.task(max_retries=0)
+    @cluster.app.task(max_retries=0)
     async def fail() -> None:
         raise ValueError("no")
 
     logger = logging.getLogger("quorate.task.fail")
     logger.addFilter(broken)
     try:
-        await start_worker(app)
-        assert (await finished(fake, (await fail.submit()).id))["error_message"] == "no"
+        await cluster.start_worker()
+        assert (await cluster.finished((await fail.submit()).id))["error_message"] == "no"
     finally:
         logger.removeFilter(broken)
 
@@ -106,18 +107,16 @@ def test_a_few_exceptions_are_told_as_python_does() -> None:
     assert text.startswith("ValueError: the first\n\nDuring handling of the above")
 
 
+@simulation()
 async def test_a_very_long_message_leaves_the_place_where_it_was_raised(
-    fake: FakeCluster,
-    app: Scheduler,
-    start_worker: StartWorker,
-    caplog: pytest.LogCaptureFixture,
+    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    @app.task(max_retries=0)
+    @cluster.app.task(max_retries=0)
     async def fail() -> None:
         raise ValueError("page " * RECORD_CHARS_MAX)
 
-    await start_worker(app)
-    job = await finished(fake, (await fail.submit()).id)
+    await cluster.start_worker()
+    job = await cluster.finished((await fail.submit()).id)
     assert "in fail" in job["log"]
     assert len(job["log"]) <= LOG_BYTES_MAX
     (record,) = [record for record in caplog.records if record.name == "quorate.task.fail"]

@@ -10,11 +10,12 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedNode, StartWorker
 
 from quorate import Scheduler
 from quorate.application.context import Context
@@ -90,26 +91,30 @@ def resize(path: str) -> int:
 
 @pytest.fixture
 def module(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fake: FakeCluster
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, observed: ObservedNode
 ) -> Iterator[ModuleType]:
     (tmp_path / "pool_tasks.py").write_text(MODULE)
     monkeypatch.syspath_prepend(tmp_path)
     import pool_tasks  # type: ignore[import-not-found]
 
-    pool_tasks.app.use_nodes(fake.urls)
+    pool_tasks.app.use_nodes(observed.urls)
     yield pool_tasks
     del sys.modules["pool_tasks"]
 
 
 async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
-    fake: FakeCluster, module: ModuleType, start_worker: StartWorker
+    observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
-    ids = [fake.add("add", {"left": 1}) for _ in range(2)]
-    ids += [fake.add("says"), fake.add("fails", False, max_retries=0), fake.add("fails", True)]
-    inner = [fake.add("photos.resize", "a.jpg"), fake.add("cart.clear")]
-    nodes_id = fake.add("submits_to")
+    ids = [await observed.add("add", {"left": 1}) for _ in range(2)]
+    ids += [
+        await observed.add("says"),
+        await observed.add("fails", False, max_retries=0),
+        await observed.add("fails", True),
+    ]
+    inner = [await observed.add("photos.resize", "a.jpg"), await observed.add("cart.clear")]
+    nodes_id = await observed.add("submits_to")
     worker = await start_worker(module.app, slots=1)
-    first, second, said, failed, final = [await finished(fake, job_id) for job_id in ids]
+    first, second, said, failed, final = [await observed.finished(job_id) for job_id in ids]
     assert first["output"]["sum"] == 3
     assert first["output"] == second["output"]
     assert first["output"]["pid"] != os.getpid()
@@ -118,52 +123,54 @@ async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
     assert 'raise (NonRetryable if final else ValueError)("no")' in failed["log"]
     assert (final["error_type"], final["attempt"]) == ("NonRetryable", 1)
     for job_id in inner:  # a step of a workflow, and a method
-        assert (await finished(fake, job_id))["output"] == first["output"]["pid"]
-    assert (await finished(fake, nodes_id))["output"] == module.app.nodes  # not those of its code
+        assert (await observed.finished(job_id))["output"] == first["output"]["pid"]
+    assert (await observed.finished(nodes_id))[
+        "output"
+    ] == module.app.nodes  # not those of its code
     worker.stop()
     await worker.task  # type: ignore[attr-defined]
 
 
 async def test_a_crash_costs_one_job_and_nobody_else(
-    fake: FakeCluster, module: ModuleType, start_worker: StartWorker
+    observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
-    neighbours = [fake.add("looks") for _ in range(3)]
-    crash = fake.add("crashes", max_retries=1)
+    neighbours = [await observed.add("looks") for _ in range(3)]
+    crash = await observed.add("crashes", max_retries=1)
     worker = await start_worker(module.app, slots=5)
-    job = await finished(fake, crash)
+    job = await observed.finished(crash)
     assert (job["error_type"], job["attempt"]) == ("ProcessCrashed", 2)
     assert signal.SIGSEGV.name in job["error_message"]
-    assert [fake.status(job_id) for job_id in neighbours] == ["running"] * 3
+    assert [observed.status(job_id) for job_id in neighbours] == ["running"] * 3
     for job_id in neighbours:
-        await fake.until(lambda job_id=job_id: "progress" in fake.jobs[job_id])
-        await fake.stop(job_id)
-        assert (await finished(fake, job_id))["output"] == "saved"
+        await observed.until(partial(observed.leader.live.progress, job_id))
+        observed.ask_to_stop(job_id)
+        assert (await observed.finished(job_id))["output"] == "saved"
     assert worker.running == 0
 
 
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_function_that_hangs_ends_at_its_timeout_with_its_process(
-    fake: FakeCluster,
+    observed: ObservedNode,
     module: ModuleType,
     start_worker: StartWorker,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("quorate.worker.runner.COOPERATIVE_SECONDS", 1.0)
-    ready_id = fake.add("add", {"left": 1})
-    hangs_id = fake.add("hangs", timeout_seconds=0.2, max_retries=0)
+    ready_id = await observed.add("add", {"left": 1})
+    hangs_id = await observed.add("hangs", timeout_seconds=0.2, max_retries=0)
     worker = await start_worker(module.app, slots=1)
-    await finished(fake, ready_id)  # now there is a process
-    job = await finished(fake, hangs_id)
+    await observed.finished(ready_id)  # now there is a process
+    job = await observed.finished(hangs_id)
     assert job["error_type"] == "timeout"
     assert "in hangs\n    threading.Event().wait()" in job["log"]
-    after = await finished(fake, fake.add("add", {"left": 40}))
+    after = await observed.finished(await observed.add("add", {"left": 40}))
     assert after["output"]["sum"] == 42
     assert worker.running == 0
 
 
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_job_whose_time_is_up_before_its_process_is_there_has_not_failed(
-    fake: FakeCluster, module: ModuleType, start_worker: StartWorker
+    observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
     """As behind a slow import."""
     source, gate = Path(module.__file__ or ""), Path(module.__file__ or "").with_name("gate")
@@ -172,11 +179,11 @@ async def test_a_job_whose_time_is_up_before_its_process_is_there_has_not_failed
         f"import os, time\nopen({str(begun)!r}, 'a').write('.')\n"
         f"while not os.path.exists({str(gate)!r}): time.sleep(0.01)\n{MODULE}"
     )
-    job_id = fake.add("add", {"left": 1}, timeout_seconds=2, max_retries=0)
+    job_id = await observed.add("add", {"left": 1}, timeout_seconds=2, max_retries=0)
     await start_worker(module.app, slots=5)
-    await fake.until(lambda: fake.jobs[job_id].get("released", 0) > 1)
+    await observed.until(lambda: observed.releases(job_id) > 1)
     gate.touch()
-    job = await finished(fake, job_id)
+    job = await observed.finished(job_id)
     assert (job["status"], job["output"]["sum"]) == ("completed", 3)
     assert begun.read_text() == "."  # no others, which would make it even later
 
@@ -198,12 +205,12 @@ def test_a_process_ends_in_silence_when_nobody_listens_any_more() -> None:
 
 
 async def test_a_job_fails_where_no_process_can_start(
-    fake: FakeCluster, module: ModuleType, start_worker: StartWorker
+    observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
     Path(module.__file__ or "").write_text("import time; time.sleep(0.2); 1 / 0")
-    job_id = fake.add("add", {"left": 1}, timeout_seconds=0.05, max_retries=0)
+    job_id = await observed.add("add", {"left": 1}, timeout_seconds=0.05, max_retries=0)
     await start_worker(module.app, slots=1)
-    job = await finished(fake, job_id)
+    job = await observed.finished(job_id)
     assert (job["status"], job["error_type"]) == ("failed", "timeout")
     assert "no process was ready for it" in job["error_message"]
 
@@ -225,11 +232,11 @@ async def test_a_process_that_starts_slowly_serves_the_next_attempt(module: Modu
 
 
 async def test_plain_functions_have_processes_where_the_worker_says_so(
-    fake: FakeCluster, module: ModuleType, start_worker: StartWorker
+    observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
     worker = await start_worker(module.app, processes=1)
     assert worker.slots == 1
-    assert (await finished(fake, fake.add("plain")))["output"] != os.getpid()
+    assert (await observed.finished(await observed.add("plain")))["output"] != os.getpid()
 
 
 @pytest.mark.parametrize(
@@ -241,20 +248,23 @@ async def test_plain_functions_have_processes_where_the_worker_says_so(
     ],
 )
 async def test_a_process_is_replaced_when_it_is_old_or_large(
-    fake: FakeCluster,
+    observed: ObservedNode,
     module: ModuleType,
     start_worker: StartWorker,
     options: dict[str, int],
     pids: list[int],
 ) -> None:
-    ids = [fake.add("grows", megabytes) for megabytes in (1, 1, 200, 1)]
+    ids = [await observed.add("grows", megabytes) for megabytes in (1, 1, 200, 1)]
     await start_worker(module.app, processes=1, **options)
-    seen = [(await finished(fake, job_id))["output"] for job_id in ids]
+    seen = [(await observed.finished(job_id))["output"] for job_id in ids]
     assert [sorted(set(seen), key=seen.index).index(pid) for pid in seen] == pids
 
 
 async def test_processes_import_a_package_in_the_order_of_the_worker(
-    fake: FakeCluster, start_worker: StartWorker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The usual layout: the application imports its tasks at the end, and they import it."""
     package = tmp_path / "parcels"
@@ -268,9 +278,9 @@ async def test_processes_import_a_package_in_the_order_of_the_worker(
         (package / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     main = importlib.import_module("parcels.main")
-    job_id = fake.add("send")
+    job_id = await observed.add("send")
     await start_worker(main.app, processes=1)
-    assert (await finished(fake, job_id))["output"] == 1
+    assert (await observed.finished(job_id))["output"] == 1
 
 
 async def test_a_function_that_no_process_could_find_is_refused_at_the_start() -> None:

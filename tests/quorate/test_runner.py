@@ -12,7 +12,7 @@ from functools import wraps
 from typing import Any
 
 import pytest
-from fake_cluster import unpack
+from msgspec.msgpack import decode as unpack
 from msgspec.structs import replace
 
 from quorate import Batch, Context, Scheduler, current

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished
+from observed_nodes import ObservedNode, StartWorker
 
 from quorate import Worker
 from quorate.executors import JobLimits, Sandbox, sandbox
@@ -190,10 +190,9 @@ def world(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> World:
     return found
 
 
-async def run(fake: FakeCluster, command: Any, **more: Any) -> dict[str, Any]:
-    job_id = fake.add("command", {"command": command, **more}, max_retries=0)
-    await fake.dispatch()
-    return await finished(fake, job_id)
+async def run(observed: ObservedNode, command: Any, **more: Any) -> dict[str, Any]:
+    job_id = await observed.add("command", {"command": command, **more}, max_retries=0)
+    return await observed.finished(job_id)
 
 
 @needs_landlock
@@ -229,7 +228,10 @@ def test_each_access_fails_with_every_mechanism(
 
 @needs_landlock
 async def test_a_worker_isolates_commands_and_functions(
-    fake: FakeCluster, start_worker: StartWorker, world: World, caplog: pytest.LogCaptureFixture
+    observed: ObservedNode,
+    start_worker: StartWorker,
+    world: World,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     (world.app / "sandbox_tasks.py").write_text(TASKS)
     try:
@@ -237,11 +239,10 @@ async def test_a_worker_isolates_commands_and_functions(
         with caplog.at_level(logging.INFO, "quorate.worker"):
             await start_worker(app, sandbox=True, slots=1)
         assert f"the sandbox restricts files (Landlock ABI {ABI})" in caplog.text
-        assert json.loads((await run(fake, world.probe()))["output"]["stdout"]) == allowed(ABI)
+        assert json.loads((await run(observed, world.probe()))["output"]["stdout"]) == allowed(ABI)
         for _ in range(2):  # The second job gets the same process, and none of the first's files.
-            job_id = fake.add("probes", world.targets, max_retries=0)
-            await fake.dispatch()
-            output = (await finished(fake, job_id))["output"]
+            job_id = await observed.add("probes", world.targets, max_retries=0)
+            output = (await observed.finished(job_id))["output"]
             assert output == {"reached": allowed(ABI), "left": [], "keys": []}
     finally:
         del sys.modules["sandbox_tasks"], sys.modules["sandbox_probe"]
@@ -249,26 +250,28 @@ async def test_a_worker_isolates_commands_and_functions(
 
 @needs_landlock
 async def test_the_options_open_and_hide_paths(
-    fake: FakeCluster, start_worker: StartWorker, world: World
+    observed: ObservedNode, start_worker: StartWorker, world: World
 ) -> None:
     (out := world.root / "out").mkdir()
     hidden = world.app / "secrets/settings"
     await start_worker(sandbox=Sandbox(read=[world.root], write=[out], hide=[hidden]))
-    copied = await run(fake, f"cat /dev/stdin {world.root}/private > {out}/x; touch ~/y", stdin=">")
+    copied = await run(
+        observed, f"cat /dev/stdin {world.root}/private > {out}/x; touch ~/y", stdin=">"
+    )
     assert (copied["status"], (out / "x").read_text()) == ("completed", ">qk_not_a_real_key")
     assert [path.name for path in (world.root / "tmp").iterdir()] == ["quorate-job-other"]
     for path in (hidden, world.key, world.root / "tmp/quorate-job-other/file"):
-        assert "Permission denied" in (await run(fake, ["cat", str(path)]))["error_message"]
+        assert "Permission denied" in (await run(observed, ["cat", str(path)]))["error_message"]
 
 
 @needs_landlock
 async def test_the_variables_of_a_command_apply_only_inside_the_sandbox(
-    fake: FakeCluster, start_worker: StartWorker, world: World
+    observed: ObservedNode, start_worker: StartWorker, world: World
 ) -> None:
     """The dynamic loader obeys LD_DEBUG_OUTPUT in any program, so also in the one that confines."""
     await start_worker(sandbox=True)
     env = {"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": f"{world.root}/loader", "TMPDIR": str(world.root)}
-    job = await run(fake, "echo $LD_DEBUG; touch $TMPDIR/loader; true", env=env)
+    job = await run(observed, "echo $LD_DEBUG; touch $TMPDIR/loader; true", env=env)
     assert "libs" in job["output"]["stdout"].split()
     assert not await asyncio.to_thread(lambda: list(world.root.glob("loader*")))
 
@@ -301,13 +304,13 @@ def test_without_namespaces_the_worker_falls_back_to_seccomp_and_warns_of_gaps(
 
 @needs_landlock
 async def test_each_job_joins_a_cgroup_with_its_limits(
-    fake: FakeCluster, start_worker: StartWorker, tmp_path: Path
+    observed: ObservedNode, start_worker: StartWorker, tmp_path: Path
 ) -> None:
     """A plain folder stands in for the cgroup file system."""
     (tmp_path / "cgroup.controllers").write_text("cpu memory pids\n")
     options = Sandbox(cgroup=tmp_path, processes_max=50)
     await start_worker(sandbox=options, limits=JobLimits(memory_bytes=1 << 20))
-    assert (await run(fake, "ulimit -v"))["output"]["stdout"] != "1024\n"
+    assert (await run(observed, "ulimit -v"))["output"]["stdout"] != "1024\n"
 
     def written() -> list[dict[str, str]]:
         folders = tmp_path.glob(f"{sandbox.FOLDER_PREFIX}*")

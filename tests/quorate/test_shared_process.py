@@ -9,7 +9,7 @@ from functools import partial
 
 import msgspec
 import pytest
-from fake_cluster import FakeCluster, StartProcess, ended, finished
+from observed_nodes import ObservedNode, StartProcess, ended
 
 from quorate.executors import BUILT_IN, Tools
 from quorate.executors.command import CommandFailed
@@ -108,15 +108,15 @@ def start(start_process: StartProcess) -> StartProcess:
 
 @pytest.mark.parametrize("kind", ["async", "thread", "process"])
 async def test_the_child_of_a_task_that_forks_ends_where_the_function_does(
-    fake: FakeCluster, start: StartProcess, kind: str
+    observed: ObservedNode, start: StartProcess, kind: str
 ) -> None:
     """It has a copy of the worker: the same connections, and the same other jobs."""
-    neighbour = fake.add("simulate", {"execution_time_ms": 300})
-    jobs = [fake.add(f"forks_{kind}", leaves, max_retries=0) for leaves in (True, False)]
+    neighbour = await observed.add("simulate", {"execution_time_ms": 300})
+    jobs = [await observed.add(f"forks_{kind}", leaves, max_retries=0) for leaves in (True, False)]
     process = await start("--slots", "3")
-    outputs = [(await finished(fake, job_id)).get("output") for job_id in jobs]
+    outputs = [(await observed.finished(job_id)).get("output") for job_id in jobs]
     assert outputs == [f"its child ended with exit code {code}" for code in (3, 0)]
-    assert (await finished(fake, neighbour))["attempt"] == 1
+    assert (await observed.finished(neighbour))["attempt"] == 1
     process.terminate()
     await ended(process)
     assert process.returncode == 0
@@ -124,14 +124,15 @@ async def test_the_child_of_a_task_that_forks_ends_where_the_function_does(
 
 @pytest.mark.parametrize("ignores", [True, False])
 async def test_a_worker_whose_signals_a_task_has_changed_can_be_stopped(
-    fake: FakeCluster, start: StartProcess, ignores: bool
+    observed: ObservedNode, start: StartProcess, ignores: bool
 ) -> None:
-    job_id = fake.add("handles_signals", ignores)
+    job_id = await observed.add("handles_signals", ignores)
     process = await start()
-    await finished(fake, job_id)
-    last = fake.add("simulate", {"execution_time_ms": 100})  # ten times as long as it takes
-    await fake.dispatch()
-    await finished(fake, last)
+    await observed.finished(job_id)
+    last = await observed.add(
+        "simulate", {"execution_time_ms": 100}
+    )  # ten times as long as it takes
+    await observed.finished(last)
     process.terminate()
     assert "shutting down" in await ended(process)
     assert process.returncode == 0
@@ -139,29 +140,28 @@ async def test_a_worker_whose_signals_a_task_has_changed_can_be_stopped(
 
 @pytest.mark.parametrize("options", [(), ("--restart",)])
 async def test_a_worker_whose_terminal_is_closed_hands_its_jobs_back(
-    fake: FakeCluster, start: StartProcess, options: tuple[str, ...]
+    observed: ObservedNode, start: StartProcess, options: tuple[str, ...]
 ) -> None:
-    job_id = fake.add("simulate", {"execution_time_ms": 600_000})
+    job_id = await observed.add("simulate", {"execution_time_ms": 600_000})
     hear = partial(signal.signal, signal.SIGHUP, signal.SIG_DFL)  # tests may be under nohup
     process = await start("--grace-seconds", "0.1", *options, preexec_fn=hear)
-    await fake.until(lambda: fake.status(job_id) == "running")
+    await observed.until(lambda: observed.status(job_id) == "running")
     for _ in range(2):  # from the kernel, and from the shell
         process.send_signal(signal.SIGHUP)
     await ended(process)
     assert process.returncode == 0
-    assert (fake.status(job_id), fake.jobs[job_id]["released"]) == ("pending", 1)
+    assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)
 
 
 @pytest.mark.parametrize("options", [(), ("--restart",)])
 async def test_a_worker_under_nohup_goes_on_when_its_terminal_is_closed(
-    fake: FakeCluster, start: StartProcess, options: tuple[str, ...]
+    observed: ObservedNode, start: StartProcess, options: tuple[str, ...]
 ) -> None:
     ignore = partial(signal.signal, signal.SIGHUP, signal.SIG_IGN)
     process = await start(*options, preexec_fn=ignore)
     process.send_signal(signal.SIGHUP)
-    job_id = fake.add("simulate", {"execution_time_ms": 100})
-    await fake.dispatch()
-    assert (await finished(fake, job_id))["attempt"] == 1
+    job_id = await observed.add("simulate", {"execution_time_ms": 100})
+    assert (await observed.finished(job_id))["attempt"] == 1
     process.terminate()
     await ended(process)
     assert process.returncode == 0
@@ -169,68 +169,67 @@ async def test_a_worker_under_nohup_goes_on_when_its_terminal_is_closed(
 
 @pytest.mark.parametrize("what", ["call", "thread", "exit handler", "hook"])
 async def test_a_worker_leaves_whatever_a_task_has_left_behind(
-    fake: FakeCluster, start: StartProcess, what: str
+    observed: ObservedNode, start: StartProcess, what: str
 ) -> None:
-    job_id = fake.add("leaves_behind", what)
+    job_id = await observed.add("leaves_behind", what)
     process = await start("--grace-seconds", "0.1")
-    await finished(fake, job_id)
+    await observed.finished(job_id)
     process.terminate()
     assert "did not finish in time" in await ended(process)
     assert process.returncode == 0
 
 
 async def test_commands_tell_how_they_ended_where_the_application_ignores_children(
-    fake: FakeCluster, start_process: StartProcess
+    observed: ObservedNode, start_process: StartProcess
 ) -> None:
-    job_id = fake.add("command", {"command": "exit 3"}, max_retries=0)
+    job_id = await observed.add("command", {"command": "exit 3"}, max_retries=0)
     await start_process(f"{APP}\nsignal.signal(signal.SIGCHLD, signal.SIG_IGN)")
-    assert "exit code 3" in (await finished(fake, job_id))["error_message"]
+    assert "exit code 3" in (await observed.finished(job_id))["error_message"]
 
 
 async def test_a_job_that_stops_the_event_loop_ends_alone(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
-    neighbour = fake.add("simulate", {"execution_time_ms": 300})
-    exits, stops = (fake.add("stops_loop", exits, max_retries=0) for exits in (True, False))
+    neighbour = await observed.add("simulate", {"execution_time_ms": 300})
+    exits, stops = [
+        await observed.add("stops_loop", exits, max_retries=0) for exits in (True, False)
+    ]
     process = await start("--slots", "3")
-    assert (await finished(fake, exits))["error_message"] == "no more"
-    assert (await finished(fake, stops))["status"] == "completed"
-    assert (await finished(fake, neighbour))["attempt"] == 1
+    assert (await observed.finished(exits))["error_message"] == "no more"
+    assert (await observed.finished(stops))["status"] == "completed"
+    assert (await observed.finished(neighbour))["attempt"] == 1
     process.terminate()
     assert "the worker continues" in await ended(process)
     assert process.returncode == 0
 
 
 async def test_alarms_of_a_task_do_not_ring_in_others(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
-    left = [fake.add("sets_alarm"), fake.add("leaves_alarm", max_retries=0)]
+    left = [await observed.add("sets_alarm"), await observed.add("leaves_alarm", max_retries=0)]
     process = await start("--slots", "1")
     for job_id in left:
-        await finished(fake, job_id)
-    slow = fake.add("sleeps", max_retries=0)
-    blocked = fake.add("blocks", timeout_seconds=0.2, max_retries=0)
-    await fake.dispatch()
-    assert (await finished(fake, slow))["status"] == "completed"
-    assert (await finished(fake, blocked))["error_type"] == "timeout"
+        await observed.finished(job_id)
+    slow = await observed.add("sleeps", max_retries=0)
+    blocked = await observed.add("blocks", timeout_seconds=0.2, max_retries=0)
+    assert (await observed.finished(slow))["status"] == "completed"
+    assert (await observed.finished(blocked))["error_type"] == "timeout"
     process.terminate()
     await ended(process)
 
 
 async def test_a_worker_whose_tasks_leave_no_file_descriptor_free_starts_anew(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
-    fake.ttl_seconds = 1.0
-    leak = fake.add("leaks", max_retries=0)
+    observed.set_worker_ttl(1.0)
+    leak = await observed.add("leaks", max_retries=0)
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = partial(resource.setrlimit, resource.RLIMIT_NOFILE, (256, most))
     process = await start("--slots", "1", preexec_fn=limit)
-    assert "Too many open files" in (await finished(fake, leak))["error_message"]
-    await fake.until(lambda: not fake.workers)
-    await fake.until(lambda: fake.workers)
-    job_id = fake.add("command", {"command": "echo done"}, max_retries=0)
-    await fake.dispatch()
-    assert (await finished(fake, job_id))["status"] == "completed"
+    assert "Too many open files" in (await observed.finished(leak))["error_message"]
+    await observed.until(lambda: observed.workers == [2])
+    job_id = await observed.add("command", {"command": "echo done"}, max_retries=0)
+    assert (await observed.finished(job_id))["status"] == "completed"
     process.terminate()
     assert "used up its file descriptors" in await ended(process)
     assert process.returncode == 0

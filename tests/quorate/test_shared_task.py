@@ -12,9 +12,9 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from fake_cluster import unpack
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.msgpack import decode as unpack
 
 from quorate import Scheduler, current
 from quorate.executors import Tools, executors_for

@@ -9,7 +9,6 @@ import threading
 
 import pytest
 from api_fakes import until
-from fake_cluster import FakeCluster
 from observed_nodes import ObservedNode
 
 from quorate import (
@@ -34,27 +33,27 @@ async def test_the_blocking_client_does_the_same(observed: ObservedNode) -> None
     assert await asyncio.to_thread(work) == ("cancelled", "pending", ["2", "1"])
 
 
-async def test_submit_sync_works_without_a_loop(fake: FakeCluster, app: Scheduler) -> None:
+async def test_submit_sync_works_without_a_loop(observed: ObservedNode, app: Scheduler) -> None:
     @app.task()
     async def send(text: str) -> None: ...
 
     handle = await asyncio.to_thread(send.submit_sync, "x")
-    assert (handle.id, fake.jobs[1]["payload"]) == ("1", "x")
+    assert (handle.id, observed.job(1)["payload"]) == ("1", "x")
     assert await asyncio.to_thread(handle.status) == "pending"
     for name in ("send", "elsewhere"):
         handle = await asyncio.to_thread(app.submit_sync, name, "y", queue="mail")
-        assert fake.jobs[int(handle.id)]["queue"] == "mail"
+        assert observed.job(handle.id)["queue"] == "mail"
     many = await asyncio.to_thread(app.submit_many_sync, [send.job("a"), ("elsewhere", "b")])
-    assert [fake.jobs[int(each.id)]["payload"] for each in many] == ["a", "b"]
+    assert [observed.job(each.id)["payload"] for each in many] == ["a", "b"]
 
 
-async def test_a_script_that_closes_nothing_ends_without_a_word(fake: FakeCluster) -> None:
+async def test_a_script_that_closes_nothing_ends_without_a_word(observed: ObservedNode) -> None:
     script = f"""
 from quorate import Scheduler, SyncClient
-app = Scheduler({fake.urls!r})
+app = Scheduler({observed.urls!r})
 @app.task()
 def send(text): ...
-print(send.submit_sync("x").id, SyncClient({fake.urls!r}).submit("simulate").id)
+print(send.submit_sync("x").id, SyncClient({observed.urls!r}).submit("simulate").id)
 """
     run = await asyncio.create_subprocess_exec(
         sys.executable, "-c", script, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
@@ -63,7 +62,7 @@ print(send.submit_sync("x").id, SyncClient({fake.urls!r}).submit("simulate").id)
 
 
 async def test_many_threads_may_use_submit_sync_for_the_first_time_at_once(
-    fake: FakeCluster, app: Scheduler
+    observed: ObservedNode, app: Scheduler
 ) -> None:
     """As those of a web server do after its start."""
     send = app.task()(_nothing)
@@ -75,7 +74,7 @@ async def test_many_threads_may_use_submit_sync_for_the_first_time_at_once(
 
     async with asyncio.timeout(30):
         await asyncio.gather(*(asyncio.to_thread(serve) for _ in range(4)))
-    assert len(fake.jobs) == 4
+    assert observed.submitted == 4
     begun = set(threading.enumerate()) - before  # other tests may have left theirs
     assert [thread.name for thread in begun].count("quorate-sync") == 0
 
@@ -93,12 +92,12 @@ async def test_a_call_under_way_ends_when_another_thread_closes_the_client(
         await asyncio.wait_for(waiting, 30)
 
 
-async def test_a_forked_process_submits_by_itself_and_ends(fake: FakeCluster) -> None:
+async def test_a_forked_process_submits_by_itself_and_ends(observed: ObservedNode) -> None:
     """As the workers of gunicorn with --preload: they have the loop, but not its thread."""
     script = f"""
 import os
 from quorate import Scheduler, SyncClient
-app, client = Scheduler({fake.urls!r}), SyncClient({fake.urls!r})
+app, client = Scheduler({observed.urls!r}), SyncClient({observed.urls!r})
 @app.task()
 def send(): ...
 print(send.submit_sync().id, flush=True)

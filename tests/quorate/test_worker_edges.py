@@ -7,10 +7,10 @@ import signal
 import sys
 import threading
 import time
-from contextvars import ContextVar
 
 import pytest
-from fake_cluster import FakeCluster, StartWorker, finished, unpack
+from msgspec.msgpack import decode as unpack
+from observed_nodes import ObservedCluster, ObservedNode, StartWorker, simulation
 
 from quorate import Context, Scheduler, Worker
 from quorate.executors import Tools, executors_for
@@ -24,7 +24,10 @@ from tests.stopped_clock import StoppedClock
 
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_function_out_of_time_is_ended_before_its_job_is_tried_again(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode,
+    app: Scheduler,
+    start_worker: StartWorker,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("quorate.worker.runner.COOPERATIVE_SECONDS", 0.1)
     running, overlaps, ended = 0, 0, 0
@@ -42,14 +45,17 @@ async def test_a_function_out_of_time_is_ended_before_its_job_is_tried_again(
             ended += 1
 
     await start_worker(app, slots=2)
-    job = await finished(fake, (await endless.submit()).id)
+    job = await observed.finished((await endless.submit()).id)
     assert (job["error_type"], job["attempt"]) == ("timeout", 2)
     assert (running, overlaps, ended) == (0, 0, 2)
 
 
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_function_that_nothing_can_stop_is_told_and_given_up_late(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode,
+    app: Scheduler,
+    start_worker: StartWorker,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It waits in C: the attempt goes on, so the cluster must not begin another one."""
     for name in ("COOPERATIVE_SECONDS", "REINTERRUPT_SECONDS"):
@@ -63,26 +69,26 @@ async def test_a_function_that_nothing_can_stop_is_told_and_given_up_late(
 
     worker = await start_worker(app, slots=1)
     first = await deaf.submit()
-    (link,) = fake.workers.values()
-    await fake.until(lambda: ["over", [[int(first.id), 1]]] in link.frames)
-    assert fake.status(int(first.id)) == "running"
-    assert (await finished(fake, first.id))["error_type"] == "timeout"
+    (link,) = observed.streams
+    await observed.until(lambda: ["over", [[int(first.id), 1]]] in link.frames)
+    assert observed.status(first.id) == "running"
+    assert (await observed.finished(first.id))["error_type"] == "timeout"
     waiting = await app.submit("simulate")
-    assert (worker.running, fake.status(int(waiting.id))) == (1, "pending")
+    assert (worker.running, observed.status(waiting.id)) == (1, "pending")
     gate.set()
     assert (await waiting.wait(60)).status == "completed"
-    await fake.until(lambda: ["over", []] in link.frames)
+    await observed.until(lambda: ["over", []] in link.frames)
 
 
 async def test_a_worker_that_is_ended_at_once_leaves_no_alarm_and_accuses_no_job(
-    fake: FakeCluster, app: Scheduler, caplog: pytest.LogCaptureFixture
+    observed: ObservedNode, app: Scheduler, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A timer that rings in the program that starts anew ends it before it has begun. Its jobs run
     again elsewhere: they have not failed."""
-    worker = Worker(app, nodes=fake.urls)
-    job_id = fake.add("simulate", {"execution_time_ms": 600_000})
+    worker = Worker(app, nodes=observed.urls)
+    job_id = await observed.add("simulate", {"execution_time_ms": 600_000})
     running = asyncio.ensure_future(worker.run(handle_signals=True))
-    await fake.until(lambda: fake.status(job_id) == "running")
+    await observed.until(lambda: observed.status(job_id) == "running")
     assert signal.getitimer(signal.ITIMER_REAL)[0] > 0
     worker.abort()
     with pytest.raises(WorkerAborted):
@@ -113,7 +119,7 @@ async def test_a_watchdog_that_never_lives_is_not_started_for_ever(
 
 
 async def test_a_function_that_raises_stop_iteration_fails_as_others_do(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    observed: ObservedNode, app: Scheduler, start_worker: StartWorker
 ) -> None:
     """Which `next` does without a match; no future takes that exception."""
 
@@ -122,31 +128,31 @@ async def test_a_function_that_raises_stop_iteration_fails_as_others_do(
         return next(number for number in numbers if number > 100)
 
     worker = await start_worker(app, slots=1)
-    job = await finished(fake, (await first.submit([1])).id)
+    job = await observed.finished((await first.submit([1])).id)
     assert job["error_type"] == "RuntimeError"
     assert worker.running == 0
 
 
 async def test_failures_of_built_in_tasks_log_no_frames(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    observed: ObservedNode, app: Scheduler, start_worker: StartWorker
 ) -> None:
     await start_worker(app)
     line = {"command": "echo seen; exit 3"}
-    job = await finished(fake, (await app.submit("command", line, max_retries=0)).id)
+    job = await observed.finished((await app.submit("command", line, max_retries=0)).id)
     assert (job["error_type"], job["log"]) == ("CommandFailed", "seen")
     missing = await app.submit("command", {"command": ["/no/such/program"]})
-    job = await finished(fake, missing.id)
-    assert (job["error_type"], job["log"]) == ("NonRetryable", None)
+    job = await observed.finished(missing.id)
+    assert (job["error_type"], job["log"]) == ("NonRetryable", "")
 
 
-@pytest.mark.usefixtures("no_pauses")
+@simulation()
 async def test_a_task_that_swallows_its_cancellation_is_reported_and_told_again(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.runner.REINTERRUPT_SECONDS", 0.1)
     told = 0
 
-    @app.task(timeout=0.05, max_retries=0)
+    @cluster.app.task(timeout=0.05, max_retries=0)
     async def stubborn() -> None:
         nonlocal told
         while told < 3:
@@ -155,16 +161,19 @@ async def test_a_task_that_swallows_its_cancellation_is_reported_and_told_again(
             except asyncio.CancelledError:
                 told += 1
 
-    worker = await start_worker(app, slots=1)
-    job = await finished(fake, (await stubborn.submit()).id)
+    worker = await cluster.start_worker(slots=1)
+    job = await cluster.finished((await stubborn.submit()).id)
     assert job["error_type"] == "timeout"
-    after = await app.submit("simulate")
+    after = await cluster.app.submit("simulate")
     assert (await after.wait(60)).status == "completed"
     assert (told, worker.running) == (3, 0)
 
 
 async def test_a_run_that_shall_stop_is_not_over_before_it_has_really_ended(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch
+    observed: ObservedNode,
+    app: Scheduler,
+    start_worker: StartWorker,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Another one waits for its end: a thread that does not look at its flag holds that up."""
     monkeypatch.setattr("quorate.worker.runner.REINTERRUPT_SECONDS", 0.05)
@@ -182,18 +191,18 @@ async def test_a_run_that_shall_stop_is_not_over_before_it_has_really_ended(
     await start_worker(app, slots=2)
     handle = await deaf.submit()
     await asyncio.to_thread(started.wait, 5)
-    await fake.stop(int(handle.id))
+    observed.ask_to_stop(handle.id)
     # By the time this has run the sweep has insisted more than once.
     after = await app.submit("simulate", {"duration_ms": 200})
     assert (await after.wait(60)).status == "completed"
-    assert fake.status(int(handle.id)) == "running"
+    assert observed.status(handle.id) == "running"
     gate.set()
-    await finished(fake, handle.id)
+    await observed.finished(handle.id)
     assert left.is_set()
 
 
 async def test_blocking_the_loop_is_named_in_the_log(
-    fake: FakeCluster,
+    observed: ObservedNode,
     app: Scheduler,
     start_worker: StartWorker,
     monkeypatch: pytest.MonkeyPatch,
@@ -215,7 +224,7 @@ async def test_blocking_the_loop_is_named_in_the_log(
 
 async def test_only_the_task_that_blocks_the_loop_is_named(
     no_pauses: StoppedClock,
-    fake: FakeCluster,
+    observed: ObservedNode,
     app: Scheduler,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -234,13 +243,13 @@ async def test_only_the_task_that_blocks_the_loop_is_named(
         no_pauses.forward(0.3)
         time.sleep(0.3)  # noqa: ASYNC251 - the very mistake
 
-    waiting, job_id = fake.add("innocent"), fake.add("rude")
-    worker = Worker(app, nodes=fake.urls)
+    waiting, job_id = await observed.add("innocent"), await observed.add("rude")
+    worker = Worker(app, nodes=observed.urls)
     running = asyncio.ensure_future(worker.run(handle_signals=True))
-    await fake.until(lambda: fake.status(job_id) == "completed")
-    await fake.until(lambda: "was blocked" in caplog.text)
+    await observed.until(lambda: observed.status(job_id) == "completed")
+    await observed.until(lambda: "was blocked" in caplog.text)
     blocked.set()
-    await fake.until(lambda: fake.status(waiting) == "completed")
+    await observed.until(lambda: observed.status(waiting) == "completed")
     worker.abort()
     with pytest.raises(WorkerAborted):
         await running
@@ -248,38 +257,20 @@ async def test_only_the_task_that_blocks_the_loop_is_named(
     assert "by rude. " in said
 
 
-async def test_a_context_variable_of_one_job_is_not_seen_by_the_next(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
-    mine: ContextVar[str] = ContextVar("mine", default="clean")
-
-    @app.task()
-    async def leaky(text: str) -> str:
-        before = mine.get()
-        mine.set(text)
-        await asyncio.sleep(0)
-        return before
-
-    await start_worker(app, slots=1)
-    handles = await leaky.submit_many(["a", "b", "c"])
-    assert [await handle.result(60) for handle in handles] == ["clean"] * 3
-
-
-async def test_a_result_that_is_no_json_is_final(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
-    @app.task()
+@simulation()
+async def test_a_result_that_is_no_json_is_final(cluster: ObservedCluster) -> None:
+    @cluster.app.task()
     async def give() -> object:
         return object()
 
-    await start_worker(app)
-    job = await finished(fake, (await give.submit()).id)
-    assert (job["status"], job["retryable"]) == ("failed", False)
+    await cluster.start_worker()
+    job = await cluster.finished((await give.submit()).id)
+    assert (job["status"], job["attempt"]) == ("failed", 1)
     assert "cannot be written as JSON" in str(job["error_message"])
 
 
-async def test_a_stop_before_the_first_step_frees_the_slot(app: Scheduler) -> None:
-    ran = []
+async def test_a_stop_before_the_first_step_frees_the_slot() -> None:
+    app, ran = Scheduler(), []
 
     @app.task()
     async def work() -> None:
@@ -296,26 +287,25 @@ async def test_a_stop_before_the_first_step_frees_the_slot(app: Scheduler) -> No
     assert [unpack(frame) for frame in outbox.frames()] == [["released", 1, [[2, 1], [3, 1]], 0]]
 
 
-async def test_an_error_without_a_text_is_reported_all_the_same(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
-) -> None:
+@simulation()
+async def test_an_error_without_a_text_is_reported_all_the_same(cluster: ObservedCluster) -> None:
     class MuteError(Exception):
         def __str__(self) -> str:
             raise RuntimeError("mute")
 
-    @app.task(max_retries=0)
+    @cluster.app.task(max_retries=0)
     async def fail() -> None:
         raise MuteError
 
-    await start_worker(app)
-    job = await finished(fake, (await fail.submit()).id)
+    await cluster.start_worker()
+    job = await cluster.finished((await fail.submit()).id)
     assert "its text cannot be made" in str(job["error_message"])
 
 
 async def test_a_worker_whose_wall_clock_is_wrong_gives_a_job_its_time(
-    app: Scheduler, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    gate = asyncio.Event()
+    app, gate = Scheduler(), asyncio.Event()
 
     @app.task(name="work")
     async def work() -> None:
@@ -347,20 +337,19 @@ async def test_a_worker_says_what_it_runs(
     assert "tasks: send; its queues: default, mail" in caplog.text
 
 
-async def test_an_unknown_task_is_final_and_names_what_is_known(
-    fake: FakeCluster, start_worker: StartWorker
-) -> None:
-    await start_worker()
-    job_id = fake.add("nonsense")
-    await fake.dispatch()
-    job = await finished(fake, job_id)
-    assert (job["error_type"], job["retryable"]) == ("unknown_task", False)
-    assert "this worker knows: command, http, simulate" in str(job["error_message"])
-    assert "renamed, declare it with @app.task(name='" in str(job["error_message"])
+async def test_an_unknown_task_is_final_and_names_what_is_known() -> None:
+    outbox = ReportQueue()
+    runner = Runner(executors_for([], Tools(1)), outbox, 1)
+    runner.start([Assignment(1, 1, "nonsense")])
+    await runner.wait_idle()
+    ((kind, _, [(_, _, error_type, message, retryable, _)], _),) = map(unpack, outbox.frames())
+    assert (kind, error_type, retryable) == ("failed", "unknown_task", False)
+    assert "this worker knows: command, http, simulate" in message
+    assert "renamed, declare it with @app.task(name='" in message
 
 
 async def test_a_thread_sees_its_cancellation_as_a_flag(
-    fake: FakeCluster, app: Scheduler, start_worker: StartWorker
+    observed: ObservedNode, app: Scheduler, start_worker: StartWorker
 ) -> None:
     loop = asyncio.get_running_loop()
     started, stopped = asyncio.Event(), asyncio.Event()

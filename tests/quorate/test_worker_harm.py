@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import signal
 from functools import partial
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_cluster import FakeCluster, StartProcess, ended, finished
+from observed_nodes import ObservedNode, StartProcess, ended
 
 APP = """
 import multiprocessing, os, re, time
@@ -65,55 +64,57 @@ def start(start_process: StartProcess) -> StartProcess:
     return partial(start_process, APP)
 
 
-def beats(fake: FakeCluster) -> list[dict[str, Any]]:
+def beats(observed: ObservedNode) -> list[dict[str, Any]]:
     """What was said to the nodes for workers that could not speak."""
-    bodies = [json.loads(body) for _, path, body in fake.requests if path.endswith("/heartbeat")]
+    bodies = [request.json for request in observed.to("/heartbeat")]
     return [body for body in bodies if "blocked_seconds" in body]
 
 
 async def test_a_worker_whose_loop_is_blocked_is_spoken_for(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
-    fake.ttl_seconds = 1.0
-    job_id = fake.add("blocks", 3)
+    observed.set_worker_ttl(1.0)
+    job_id = await observed.add("blocks", 3)
     process = await start()
-    (first, *_) = await fake.until(lambda: beats(fake))
-    assert first["blocked_seconds"] >= 0.25
-    assert (await finished(fake, job_id))["output"] == "done"
+    await observed.until(lambda: beats(observed))
+    assert beats(observed)[0]["blocked_seconds"] >= 0.25
+    assert (await observed.finished(job_id))["output"] == "done"
     process.terminate()
     assert "blocked" in await ended(process)
 
 
 async def test_what_a_blocked_loop_cannot_begin_is_handed_over(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
-    blocker = fake.add("blocks", 4)
-    waiting = [fake.add("blocks", 0), fake.add("blocks", 0)]
+    blocker = await observed.add("blocks", 4)
+    waiting = [await observed.add("blocks", 0), await observed.add("blocks", 0)]
     process = await start("--slots", "4")
 
     def handed_over() -> list[str]:
-        return [path for method, path, _ in fake.requests if method == "PUT"]
+        return [each.path for each in observed.requests if each.method == "PUT"]
 
-    await fake.until(lambda: len(handed_over()) == len(waiting))
+    await observed.until(lambda: len(handed_over()) == len(waiting))
     assert handed_over() == [f"/v1/jobs/{job_id}/release" for job_id in waiting]
-    assert fake.status(blocker) == "running"
+    assert observed.status(blocker) == "running"
     for job_id in (blocker, *waiting):  # here nobody else is there to take them
-        assert (await finished(fake, job_id))["status"] == "completed"
-    assert [fake.jobs[job_id]["attempt"] for job_id in (blocker, *waiting)] == [1, 2, 2]
+        assert (await observed.finished(job_id))["status"] == "completed"
+    assert [observed.job(job_id)["attempt"] for job_id in (blocker, *waiting)] == [1, 2, 2]
     process.terminate()
     await ended(process)
 
 
-async def test_a_stopped_worker_is_not_spoken_for(fake: FakeCluster, start: StartProcess) -> None:
+async def test_a_stopped_worker_is_not_spoken_for(
+    observed: ObservedNode, start: StartProcess
+) -> None:
     """Who stands still by SIGSTOP does not work: others have to take its jobs."""
-    fake.ttl_seconds = 0.4
+    observed.set_worker_ttl(0.4)
     process = await start()
     process.send_signal(signal.SIGSTOP)
-    (link,) = fake.workers.values()
+    (link,) = observed.streams
     await asyncio.sleep(0)
     heard = len(link.frames)
     other = await start("--name", "other")  # takes longer than several TTLs
-    assert beats(fake) == []
+    assert beats(observed) == []
     assert len(link.frames) <= heard + 1
     process.send_signal(signal.SIGCONT)
     for worker in (process, other):
@@ -123,34 +124,34 @@ async def test_a_stopped_worker_is_not_spoken_for(fake: FakeCluster, start: Star
 
 @pytest.mark.parametrize(("name", "payload"), [("blocks", 600), ("searches", 60)])
 async def test_a_coroutine_that_blocks_the_loop_ends_at_its_timeout(
-    fake: FakeCluster, start: StartProcess, name: str, payload: Any
+    observed: ObservedNode, start: StartProcess, name: str, payload: Any
 ) -> None:
-    job_id = fake.add(name, payload, timeout_seconds=0.2, max_retries=0)
-    neighbour = fake.add("simulate", {"execution_time_ms": 1})
+    job_id = await observed.add(name, payload, timeout_seconds=0.2, max_retries=0)
+    neighbour = await observed.add("simulate", {"execution_time_ms": 1})
     await start()
-    assert (await finished(fake, job_id))["error_type"] == "timeout"
-    assert (await finished(fake, neighbour))["status"] == "completed"
+    assert (await observed.finished(job_id))["error_type"] == "timeout"
+    assert (await observed.finished(neighbour))["status"] == "completed"
 
 
 async def test_a_child_that_is_told_to_stop_does_not_stop_its_worker(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
-    job_id = fake.add("forks")
+    job_id = await observed.add("forks")
     process = await start()
-    assert (await finished(fake, job_id))["output"] == -signal.SIGTERM
+    assert (await observed.finished(job_id))["output"] == -signal.SIGTERM
     assert process.returncode is None
 
 
 async def test_a_function_that_hangs_ends_with_its_process_and_the_worker_goes_on(
-    fake: FakeCluster, start: StartProcess, tmp_path: Path
+    observed: ObservedNode, start: StartProcess, tmp_path: Path
 ) -> None:
     """The same process starts anew, so that whoever watches over it notices nothing."""
     pids = tmp_path / "pids"
-    job_id = fake.add("hangs", str(pids), timeout_seconds=0.1, max_retries=0)
+    job_id = await observed.add("hangs", str(pids), timeout_seconds=0.1, max_retries=0)
     process = await start("--slots", "1")
-    assert (await finished(fake, job_id))["error_type"] == "timeout"
-    after = fake.add("simulate", {"execution_time_ms": 1})
-    assert (await finished(fake, after))["status"] == "completed"
+    assert (await observed.finished(job_id))["error_type"] == "timeout"
+    after = await observed.add("simulate", {"execution_time_ms": 1})
+    assert (await observed.finished(after))["status"] == "completed"
     assert pids.read_text() == f"{process.pid}\n"
     assert process.returncode is None
     process.terminate()
@@ -159,63 +160,59 @@ async def test_a_function_that_hangs_ends_with_its_process_and_the_worker_goes_o
 
 
 async def test_a_worker_that_a_task_has_killed_is_started_again(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
     process = await start("--restart", "--slots", "1")
-    (first,) = fake.workers
-    fake.add("crashes", max_retries=0)
-    await fake.dispatch()
-    await fake.until(lambda: len(fake.workers) == 2)
-    after = fake.add("simulate", {"execution_time_ms": 1})
-    await fake.dispatch()
-    assert (await finished(fake, after))["worker_id"] != first
+    (first,) = observed.workers
+    await observed.add("crashes", max_retries=0)
+    await observed.until(lambda: len(observed.workers) == 2)
+    after = await observed.add("simulate", {"execution_time_ms": 1})
+    assert (await observed.finished(after))["worker_id"] != f"w{first}"
     process.terminate()
     assert "unexpectedly with exit code 0; the worker is started again" in await ended(process)
     assert process.returncode == 0
 
 
 async def test_a_worker_that_computes_beyond_all_timeouts_is_started_again(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
     """On its event loop, in C, which looks for no signals."""
-    fake.ttl_seconds = 1.0
+    observed.set_worker_ttl(1.0)
     process = await start("--restart", "--slots", "1")
-    (first,) = fake.workers
-    fake.add("sums", timeout_seconds=0.1, max_retries=0)
-    await fake.dispatch()
-    await fake.until(lambda: set(fake.workers) - {first})
+    (first,) = observed.workers
+    await observed.add("sums", timeout_seconds=0.1, max_retries=0)
+    await observed.until(lambda: set(observed.workers) - {first})
     process.terminate()
     assert "beyond the timeouts of all its jobs" in await ended(process)
 
 
 async def test_a_function_that_holds_up_its_worker_beyond_its_timeout_is_named(
-    fake: FakeCluster, start: StartProcess
+    observed: ObservedNode, start: StartProcess
 ) -> None:
     """A regular expression without end, in a thread, where no signal reaches it. A neighbour that
     has an hour does not make the worker stand still for as long."""
-    fake.ttl_seconds = 1.0
+    observed.set_worker_ttl(1.0)
     process = await start("--restart", "--slots", "2")
-    (first,) = fake.workers
-    neighbour = fake.add("simulate", {"execution_time_ms": 600_000}, timeout_seconds=3600)
-    job_id = fake.add("searches_in_thread", 64, timeout_seconds=0.1, max_retries=0)
-    await fake.dispatch()
-    job = await finished(fake, job_id)
+    (first,) = observed.workers
+    neighbour = await observed.add("simulate", {"execution_time_ms": 600_000}, timeout_seconds=3600)
+    job_id = await observed.add("searches_in_thread", 64, timeout_seconds=0.1, max_retries=0)
+    job = await observed.finished(job_id)
     assert job["error_type"] == "timeout"
     assert "searches_in_thread blocked its whole worker" in job["error_message"]
-    assert fake.status(neighbour) != "completed"
-    await fake.until(lambda: set(fake.workers) - {first})
+    assert observed.status(neighbour) != "completed"
+    await observed.until(lambda: set(observed.workers) - {first})
     process.terminate()
     assert f"job {job_id} is beyond its timeout" in await ended(process)
 
 
 @pytest.mark.parametrize("options", [(), ("--restart",)])
 async def test_commands_end_with_a_worker_that_was_killed(
-    fake: FakeCluster, start: StartProcess, tmp_path: Path, options: tuple[str, ...]
+    observed: ObservedNode, start: StartProcess, tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     begun = tmp_path / "begun"
     os.mkfifo(begun)
     command = f"sleep 600 & echo $! > {begun}; wait"
-    fake.add("command", {"command": command})
+    await observed.add("command", {"command": command})
     process = await start(*options)
     pid = int(await asyncio.to_thread(begun.read_text))
     descriptor = os.pidfd_open(pid)
@@ -228,15 +225,14 @@ async def test_commands_end_with_a_worker_that_was_killed(
     os.close(descriptor)
 
 
-async def test_a_drained_worker_obeys_a_signal(fake: FakeCluster, start: StartProcess) -> None:
-    job_id = fake.add("simulate", {"execution_time_ms": 600_000})
+async def test_a_drained_worker_obeys_a_signal(observed: ObservedNode, start: StartProcess) -> None:
+    job_id = await observed.add("simulate", {"execution_time_ms": 600_000})
     process = await start("--grace-seconds", "0.1")
-    await fake.until(lambda: fake.status(job_id) == "running")
-    (link,) = fake.workers.values()
-    assert link.socket is not None
-    await link.socket.send_bytes(b"\x91\xa5drain")
-    await fake.until(lambda: ["drain"] in link.frames)
+    await observed.until(lambda: observed.status(job_id) == "running")
+    (link,) = observed.streams
+    await observed.leader.registry.drain(*observed.workers)
+    await observed.until(lambda: ["drain"] in link.frames)
     process.terminate()
     await ended(process)
     assert process.returncode == 0
-    assert (fake.status(job_id), fake.jobs[job_id]["released"]) == ("pending", 1)
+    assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)

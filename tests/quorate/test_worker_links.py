@@ -6,7 +6,8 @@ import asyncio
 
 import msgspec
 import pytest
-from fake_cluster import pack, unpack
+from msgspec.msgpack import decode as unpack
+from msgspec.msgpack import encode as pack
 from observed_nodes import ObservedCluster, simulation
 
 from cluster.api.errors import ProblemError

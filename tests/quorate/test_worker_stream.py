@@ -166,7 +166,7 @@ async def test_a_job_that_shall_stop_says_how_it_ended(
     first, second = await endless.submit(), await dutiful.submit()
     for handle in (first, second):
         await cluster.until_running(handle)
-        cluster.ask_to_stop(handle)
+        cluster.ask_to_stop(handle.id)
     job = await first.wait()
     assert (job.error_type, retryable(cluster)) == ("cancelled", [False])
     job = await second.wait()
