@@ -10,15 +10,15 @@ from __future__ import annotations
 import argparse
 import asyncio
 import sys
-import tempfile
 import time
-from pathlib import Path
 
 from chaos.forecast.bank import Bank
 from chaos.forecast.day import DAY_S, HOUR_S, MIDNIGHT_MS, Day
 from chaos.forecast.lab import Lab
 from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
+from chaos.sim.chronicle import simulated_cluster
+from chaos.sim.node import SnapshotStorage
 from cluster.actors.alerts import evaluator
 from cluster.actors.time import time_corrector
 from cluster.actors.workers import failure_detector
@@ -27,7 +27,7 @@ from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, 
 from cluster.insight.forecast.run_simulation import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.jobs import lifecycle
-from quorate.testing.simulation.loop import VirtualLoop, close
+from quorate.testing.simulation.cluster import Cluster
 
 DAYS = {"office": Day, "shop": Shop, "studio": Studio, "bank": Bank, "lab": Lab}
 TODAY_S = 2 * DAY_S
@@ -79,8 +79,8 @@ async def watch(day: Day, wanted: Ends, until_s: float) -> Ends:
     return found
 
 
-async def compare(folder: Path, kind: type[Day], seed: int) -> bool:
-    day = kind(asyncio.get_running_loop(), folder, seed)
+async def compare(cluster: Cluster[SnapshotStorage], kind: type[Day], seed: int) -> bool:
+    day = kind(cluster, seed)
     there = day.asked[0][1]
     await day.begin(there)
     await day.live(TODAY_S)
@@ -96,7 +96,7 @@ async def compare(folder: Path, kind: type[Day], seed: int) -> bool:
         took_s = time.process_time() - begun_s
         print(f"{hour}:00, {workers} workers, made in {took_s:.2f} s", flush=True)
         for worker in day.workers[workers:]:
-            await day.node.spawn(worker.leave())
+            await day.node.process.spawn(worker.leave())
         # What ends after workers have gone was not asked of the first one: it was not told of that.
         until_h = 24 if day.asked[place] == day.asked[-1] else day.asked[place + 1][0]
         until_s = TODAY_S + until_h * HOUR_S - LOOK_S
@@ -155,14 +155,10 @@ def main() -> int:
     time_corrector.CHECK_INTERVAL_S = evaluator.CHECK_INTERVAL_S = task_defaults_sync.POLL_S = (
         HOUR_S
     )
-    loop = VirtualLoop()
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            is_right = loop.run_until_complete(
-                compare(Path(folder), DAYS[options.day], options.seed)
-            )
-        finally:
-            close(loop)
+    with simulated_cluster(MIDNIGHT_MS) as cluster:
+        is_right = cluster.loop.run_until_complete(
+            compare(cluster, DAYS[options.day], options.seed)
+        )
     return 0 if is_right else 1
 
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from pathlib import Path
+from functools import partial
 from random import Random
 from typing import Any, ClassVar, cast
 
 import msgspec
 
-from chaos.sim.node import SimNode
-from chaos.sim.world import World
+from chaos.sim.node import SETTINGS, SnapshotStorage
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import AttemptError
 from cluster.history.job_rows_to_records import FinishedBatch
@@ -25,7 +24,7 @@ from cluster.machine.effects import Effects, Finished
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
-from quorate.testing.simulation.clock import TrueTime
+from quorate.testing.simulation.cluster import Cluster
 from quorate.testing.simulation.ledger import Ledger
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
@@ -72,7 +71,7 @@ class Worker:
 
     def _end(self, job_id: int, attempt: int, fails: bool) -> None:
         if self._lives:
-            self._day.node.spawn(self._tell(job_id, attempt, fails))
+            self._day.node.process.spawn(self._tell(job_id, attempt, fails))
 
     async def _tell(self, job_id: int, attempt: int, fails: bool) -> None:
         registry = self._day.node.registry
@@ -87,19 +86,20 @@ class Worker:
 
 
 class Day:
-    """What a `SimNode` needs of its world, and the users of an office. `asked`: at which hours of
+    """One simulated node, and the users of an office. `asked`: at which hours of
     the last day a forecast is made, and how many workers stay from then on."""
 
     tasks: ClassVar[Mapping[str, tuple[float, float]]] = TASKS
     fails: ClassVar[Mapping[str, float]] = {}  # how often, by task
     asked: ClassVar[tuple[tuple[int, int], ...]] = ((9, 10), (12, 6))
-    rollout, guard_ms, node_ids, fast_paths = None, 0, ("n1",), True
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, folder: Path, seed: int) -> None:
-        self.loop, self.rng = loop, Random(seed)
-        self.time = TrueTime(loop, MIDNIGHT_MS)
-        self.ledger = Ledger(loop, Random(seed), 1)
-        self.node = SimNode(cast(World, self), "n1", WORKER_TTL_MS)
+    def __init__(self, cluster: Cluster[SnapshotStorage], seed: int) -> None:
+        self.loop, self.rng, folder = cluster.loop, Random(seed), cluster.folder
+        self.ledger = Ledger(self.loop, Random(seed), 1)
+        storage = partial(SnapshotStorage, self.ledger, self.fail)
+        settings = SETTINGS | {"worker_ttl_seconds": WORKER_TTL_MS / 1000}
+        (self.node,) = cluster.add_nodes("n", 1, storage, **settings)
+        cluster.on_built = lambda node: node.raft.on_effects(self.observe)
         self._finished: list[tuple[int, list[Finished]]] = []
         self._rows = 0
         self._store = Store(folder / "history.sqlite")
@@ -107,16 +107,10 @@ class Day:
         self.workers: list[Worker] = []
         self.crew: list[Worker] = []  # who come and go
 
-    def trace(self, text: str) -> None:
-        """Nobody reads it."""
-
     def fail(self, text: str) -> None:
         raise AssertionError(text)
 
-    def restored(self, *_: object) -> None:
-        """There is one node."""
-
-    def observe(self, node: SimNode, effects: Effects, index: int) -> None:
+    def observe(self, effects: Effects, index: int) -> None:
         if effects.jobs_finished:
             self._finished.append((index, list(effects.jobs_finished)))
             self._rows += len(effects.jobs_finished)
@@ -150,7 +144,7 @@ class Day:
         await asyncio.sleep(5)
         for _ in range(workers):
             worker = Worker(self, 4)
-            await self.node.spawn(worker.begin())
+            await self.node.process.spawn(worker.begin())
             self.workers.append(worker)
         await self.settle()
 

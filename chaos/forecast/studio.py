@@ -31,10 +31,10 @@ class Studio(Day):
         if (hour, minute) == (7, 0):
             self.crew = [Worker(self, 4) for _ in range(CREW)]
             for worker in self.crew:
-                await self.node.spawn(worker.begin())
+                await self.node.process.spawn(worker.begin())
         if (hour, minute) == (19, 0):
             for worker in self.crew:
-                await self.node.spawn(worker.go_home())
+                await self.node.process.spawn(worker.go_home())
         if not minute % 10:
             await self.submit(JobSpec("convert", "video"), self.about(20 if 9 <= hour < 17 else 2))
         if (hour, minute) == (13, 0):

@@ -171,7 +171,7 @@ class SameDigests(Checker):
         """Told of every node's every entry, not only of the first's."""
         digest = node.raft.state.digest
         if self._digests.setdefault(index, digest) != digest:
-            self._world.fail(f"{node.id} differs from others at log index {index}")
+            self._world.fail(f"{node.name} differs from others at log index {index}")
 
     def at_end(self) -> None:
         states = {summary(node.raft.state) for node in self._world.nodes.values()}
@@ -208,7 +208,7 @@ class Invariants(Checker):
         try:
             invariants.check(node.raft.state)
         except AssertionError as error:
-            self._world.fail(f"invariant on {node.id}: {error}")
+            self._world.fail(f"invariant on {node.name}: {error}")
 
 
 class Liveness(Checker):
@@ -241,15 +241,19 @@ class Liveness(Checker):
             problems.append(f"worker {worker_id} is a ghost")
         for node in world.nodes.values():
             if node is not leader and node.registry.sessions:
-                problems.append(f"follower {node.id} keeps sessions")
-            if node.consensus.applied_index != len(world.ledger.entries):
-                problems.append(f"{node.id} lags behind")
+                problems.append(f"follower {node.name} keeps sessions")
+            if node.storage.consensus.applied_index != len(world.ledger.entries):
+                problems.append(f"{node.name} lags behind")
         return problems
 
     def _worker_problems(self, leader: SimNode, worker_id: int, name: str) -> list[str]:
         worker = next(w for w in self._world.workers if w.name == name)
         session = leader.registry.sessions.get(worker_id)
-        if session is None or worker.connection is None or session.sink is not worker.connection:
+        if (
+            session is None
+            or worker.connection is None
+            or not worker.connection.leads_to(session.sink)
+        ):
             return [f"{name} is not connected to the leader"]
         problems = []
         if worker.running or worker.results.held:
@@ -273,7 +277,7 @@ class Agreement(Checker):
         found: dict[tuple[str, int, int], float] = {}
         ledger = self._world.ledger
         stalled = now_s < max(ledger.stalled_until_s, ledger.slow_disks_until_s) + 1.0
-        if leader is not None and not stalled and ledger.is_effective(leader.consensus):
+        if leader is not None and not stalled and ledger.is_effective(leader.storage.consensus):
             for worker in self._world.workers:
                 for key in self._differences(leader, worker):
                     since_s = self._since.get(key, now_s)
@@ -286,7 +290,7 @@ class Agreement(Checker):
     def _differences(leader: SimNode, worker: SimWorker) -> list[tuple[str, int, int]]:
         session = leader.registry.sessions.get(worker.worker_id)
         connection = worker.connection
-        if session is None or connection is None or session.sink is not connection:
+        if session is None or connection is None or not connection.leads_to(session.sink):
             return []
         if not connection.is_healthy or not worker.is_well:
             return []
@@ -313,7 +317,7 @@ class Punctual(Checker):
         now_s = world.loop.time()
         due_ms = leader.raft.state.timers.wheel.next_due_ms() if leader is not None else None
         late = leader is not None and due_ms is not None and due_ms < leader.clock.now_ms() - 1_000
-        can_commit = leader is not None and world.ledger.is_effective(leader.consensus)
+        can_commit = leader is not None and world.ledger.is_effective(leader.storage.consensus)
         moves, self._due_ms = due_ms != self._due_ms, due_ms  # catching up takes its time
         if not late or moves or not can_commit or now_s < world.ledger.stalled_until_s + 1.0:
             self._late_since_s = now_s
@@ -388,9 +392,9 @@ class Histories(Checker):
         for node in self._world.nodes.values():
             missing = 0
             for job_id, ends in self._ended.items():
-                rows = node.disk.history.get(job_id, {})
+                rows = node.storage.history.get(job_id, {})
                 for index, _ in ends:
-                    skipped = any(low < index <= high for low, high in node.disk.gaps)
+                    skipped = any(low < index <= high for low, high in node.storage.gaps)
                     missing += index not in rows and not skipped
             if missing:
-                self._world.fail(f"{node.id}: {missing} ended jobs are not in its history")
+                self._world.fail(f"{node.name}: {missing} ended jobs are not in its history")

@@ -1,4 +1,4 @@
-"""What is told of a simulated history while it happens."""
+"""Runs one seeded simulation, and records its events and failures."""
 
 from __future__ import annotations
 
@@ -6,15 +6,25 @@ import asyncio
 import gc
 import hashlib
 import logging
+import tempfile
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Any, TypeVar
 
+from aiohttp import web_app
+
 from cluster.machine.apply import Strictness
+from quorate.testing.simulation import Stuck, patch_running_loop
+from quorate.testing.simulation.cluster import Cluster
+from quorate.testing.simulation.node_clock import EPOCH_MS, WorldClock
+from quorate.testing.simulation.process_task_tracking import Process
 
 R = TypeVar("R")
 
 TRACE_KEPT = 4_000
+MEMORY_FOLDER = Path("/dev/shm")
 
 
 class Chronicle:
@@ -103,3 +113,46 @@ def live_through(
         product.setLevel(before[2])
         gc.enable()
     return told
+
+
+@contextmanager
+def simulated_cluster(start_ms: int = EPOCH_MS, loop_s: float = 0.0) -> Iterator[Cluster[Any]]:
+    """Yields a simulated cluster without nodes, on a new event loop whose time is `loop_s`."""
+
+    def stuck(reason: str) -> None:
+        raise Stuck(reason)
+
+    parent = MEMORY_FOLDER if MEMORY_FOLDER.is_dir() else None
+    with (
+        tempfile.TemporaryDirectory(prefix="quorate-sim-", dir=parent) as folder,
+        closing(patch_running_loop.begin(asyncio.SelectorEventLoop())) as loop,
+    ):
+        loop.clock.awake_s, loop.clock.on_stuck = loop_s, stuck
+        cluster = Cluster[Any](loop, WorldClock(loop, start_ms), Path(folder))
+        try:
+            yield cluster
+        finally:
+            shut_down(cluster)
+            patch_running_loop.end(loop)
+    web_app._cached_build_middleware.cache_clear()  # It would keep the nodes in memory.
+    gc.collect()
+
+
+def shut_down(cluster: Cluster[Any], *processes: Process) -> None:
+    """Kills these processes, the nodes and all remaining tasks. The loop must not be running."""
+    loop = cluster.loop
+
+    def kill_all() -> None:
+        loop.stop()
+        rest = Process("rest")
+        for process in processes:
+            process.kill()
+        cluster.close()
+        rest.tasks = dict.fromkeys(asyncio.all_tasks(), rest.context)
+        rest.kill()
+        for handle in loop.handles():
+            handle.cancel()
+
+    loop.call_soon(kill_all)
+    loop.run_forever()
+    loop.set_exception_handler(lambda *_: None)

@@ -58,10 +58,13 @@ class SimClient:
         await asyncio.sleep(world.wire_s())
         if not node.alive or not world.reachable(node):
             raise Unanswered
-        task = node.spawn(work())
+        task = node.process.spawn(work())
         task.add_done_callback(_look_at)  # also when nobody waits for it any more
-        done, _ = await asyncio.wait([task], timeout=CALL_TIMEOUT_S)
-        if not done or task.cancelled():
+        crashed, on_kill = world.loop.create_future(), node.process.on_kill
+        on_kill[notify := partial(crashed.set_result, None)] = None
+        await asyncio.wait([task, crashed], timeout=CALL_TIMEOUT_S, return_when="FIRST_COMPLETED")
+        on_kill.pop(notify, None)
+        if not task.done() or task.cancelled():
             raise Unanswered
         error = task.exception()
         await asyncio.sleep(world.wire_s())

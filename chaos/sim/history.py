@@ -15,7 +15,7 @@ SYNC_S = 0.3
 
 
 class SimHistory:
-    """The part of a history that a node without an API uses.
+    """The part of a history that the leader's actors use.
 
     `durable` belongs to the node's disk and survives a crash; the buffer does not."""
 
@@ -69,8 +69,3 @@ class SimHistory:
             future: asyncio.Future[None] = self._loop.create_future()
             self._waiting.append((index, future))
             await future
-
-    def crash(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._buffer.clear()

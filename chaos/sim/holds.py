@@ -76,7 +76,7 @@ class SlowWorker(SimWorker):
 
     def _say_over(self) -> None:
         if self.connection is not None and self.registered:
-            self.connection.from_worker(("over", list(self._over)))
+            self.connection.send(("over", list(self._over)))
 
     def _registered(self, worker_id: int, stale: list[Key]) -> None:
         super()._registered(worker_id, stale)

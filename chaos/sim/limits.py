@@ -160,12 +160,14 @@ class LimitsKept(Checker):
         for node in self._world.nodes.values():
             keys = node.raft.state.tables.job_keys
             if keys.running:
-                self._world.fail(f"{node.id}: places are still taken: {keys.running}")
+                self._world.fail(f"{node.name}: places are still taken: {keys.running}")
             if (
                 keys.reservations != ResourceReservations()
                 or node.raft.state.tables.breakers.probes
             ):
-                self._world.fail(f"{node.id}: resources are still booked, or somebody still tries")
+                self._world.fail(
+                    f"{node.name}: resources are still booked, or somebody still tries"
+                )
 
 
 def _subjects(state: State, job: Job) -> list[Subject]:

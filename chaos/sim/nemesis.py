@@ -68,7 +68,7 @@ class Nemesis:
                 fault()
 
     def _later(self, low_s: float, high_s: float, work: Callable[[], None]) -> None:
-        self.world.loop.call_later(self.world.rng.uniform(low_s, high_s), work)
+        self.world.cluster.later(self.world.rng.uniform(low_s, high_s), work)
 
     # -- nodes -----------------------------------------------------------------------------------
 
@@ -107,10 +107,9 @@ class Nemesis:
         if not any(node.alive for node in world.nodes.values()):
             away_ms = world.rng.choice(world.scene.outages_ms)
             world.trace(f"{away_ms} ms have passed")
-            world.time.leap(away_ms)
+            world.cluster.clock.epoch_ms += away_ms
         for node in world.nodes.values():
-            if not node.alive:
-                node.boot()
+            node.boot()
 
     def kill_any(self) -> None:
         alive = self._alive()
@@ -119,7 +118,7 @@ class Nemesis:
 
     def _kill(self, node: SimNode) -> None:
         node.crash()
-        self._later(0.2, 6.0, lambda: None if node.alive else node.boot())
+        self._later(0.2, 6.0, node.boot)
 
     def isolate_leader(self) -> None:
         leader = self._leader()
@@ -135,16 +134,13 @@ class Nemesis:
         """Cut off from the other nodes; workers and clients may still reach it."""
         if node.id in self.world.ledger.isolated:
             return
-        self.world.ledger.isolate(node.id)
-        if self.world.rng.random() < 0.5:
-            self.world.unreachable.add(node.id)
+        node.storage.isolate(from_clients=self.world.rng.random() < 0.5)
         self._later(0.2, 8.0, lambda: self.heal(node))
 
     def heal(self, node: SimNode) -> None:
-        self.world.unreachable.discard(node.id)
         if node.id in self.world.ledger.isolated:
-            self.world.trace(f"heal {node.id}")
-            self.world.ledger.heal(node.id)
+            self.world.trace(f"heal {node.name}")
+            node.storage.heal()
 
     def transfer(self) -> None:
         leader = self._leader()
@@ -157,7 +153,7 @@ class Nemesis:
             except TransferError:
                 return
 
-        leader.spawn(hand_over())
+        leader.process.spawn(hand_over())
 
     def stall_quorum(self) -> None:
         """Nothing commits for a while, sometimes beyond the proposals' deadline."""
@@ -177,14 +173,14 @@ class Nemesis:
         ledger.slow_disks_until_s = until_s if self.world.rng.random() < 0.7 else 0.0
 
     def slow_follower(self) -> None:
-        node_id = self.world.rng.choice(self.world.node_ids)
+        node_id = self.world.rng.choice(list(self.world.nodes))
         self.world.ledger.slow[node_id] = self.world.rng.choice((0.0, 0.3, 2.0))
 
     def snapshot_any(self) -> None:
         alive = self._alive()
         if alive:
             node = self.world.rng.choice(alive)
-            node.spawn(node.snapshot())
+            node.process.spawn(node.storage.take_snapshot())
             if self.world.rng.random() < 0.3:
                 self._later(0.0, 0.4, lambda: self._kill(node) if node.alive else None)
 
@@ -192,7 +188,9 @@ class Nemesis:
         leader = self._leader()
         others = [node for node in self._alive() if node is not leader]
         if leader is not None and others:
-            self.world.rng.choice(others).install_from(leader)
+            node = self.world.rng.choice(others)
+            if node.storage.install_from(leader):
+                self.world.restored(node, node.storage.consensus.applied_index)
 
     def jump_clock(self) -> None:
         """An hour or a moment, forward or back, the leader's or another's; it lasts a while."""
@@ -203,7 +201,7 @@ class Nemesis:
         delta_ms = rng.choice((-HOUR_MS, HOUR_MS, -700, 700, -5_000, 5_000))
         node.wall.jump(delta_ms)
         self.world.hours_jumped += abs(delta_ms) == HOUR_MS
-        self.world.trace(f"clock of {node.id} jumps {delta_ms}")
+        self.world.trace(f"clock of {node.name} jumps {delta_ms}")
         self._later(1.0, 15.0, lambda: self._right_clock(node))
 
     def _right_clock(self, node: SimNode) -> None:
@@ -227,12 +225,12 @@ class Nemesis:
     def cut_worker(self) -> None:
         worker = self.world.any_worker()
         if worker is not None and worker.connection is not None:
-            worker.connection.cut()
+            worker.connection.is_silent = True
 
     def reset_worker(self) -> None:
         worker = self.world.any_worker()
         if worker is not None and worker.connection is not None:
-            worker.connection.reset()
+            worker.connection.line.abort()
 
     def hand_back(self) -> None:
         worker = self.world.any_worker()
@@ -266,7 +264,7 @@ class Nemesis:
                 return
             command = SetTimeBack(now_ms, state.setbacks)
             with suppress(NotLeader, Overloaded):
-                leader.proposer.propose(command)
+                leader.process.context.run(leader.proposer.propose, command)
         if not self.stopped:
             self._later(0.5, 1.0, self._set_time_back)
 
@@ -274,7 +272,7 @@ class Nemesis:
         """An operator drains a worker; a new one takes its place."""
         worker, leader = self.world.any_worker(), self._leader()
         if worker is not None and leader is not None and worker.worker_id:
-            leader.spawn(self.world.quietly(leader.registry.drain(worker.worker_id)))
+            leader.process.spawn(self.world.quietly(leader.registry.drain(worker.worker_id)))
             self._later(0.1, 3.0, self.world.add_worker)
 
     # -- the end of it ---------------------------------------------------------------------------
@@ -287,8 +285,7 @@ class Nemesis:
         world.ledger.mend()
         for node in world.nodes.values():
             self.heal(node)
-            if not node.alive:
-                node.boot()
+            node.boot()
         self.set_clocks(latest_ms)
 
     def _latest_ms(self) -> int:
@@ -296,7 +293,7 @@ class Nemesis:
         may have said that while it was an hour ahead, and none of its entries tells the hour."""
         now_ms, retries = self.world.latest_now_ms(), [0]
         for node in self.world.nodes.values():
-            jobs = node.raft.state.tables.jobs if node.incarnation else ()
+            jobs = node.raft.state.tables.jobs
             rows = jobs.rows_of(jobs) if jobs else ()
             retries += [job.run_at_ms for job in rows if job.state == lifecycle.RETRYING]
         return max(retries) if max(retries) > now_ms + MINUTE_MS else now_ms

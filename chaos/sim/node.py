@@ -1,205 +1,125 @@
-"""The real node on a simulated log, history and clock.
+"""The storage of the nodes in the world `jobs`, which can lose data in a crash.
 
-`cluster.node.Node` builds the parts and runs the leader's actors, so a new actor takes part in the
-simulation without a change here. As in `quorate.testing.simulated`, the tasks that ask other nodes
-over HTTP are not started. This node serves no API either: clients and workers call its services.
-
-A crash cancels every task of the node, and a restart begins with what its disk held.
+Every node applies every entry of the simulated log, so that checkers can compare the replicas. A
+restart begins with the node's last snapshot, and with the part of its history that was synced.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
-from collections.abc import Callable, Coroutine
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from random import Random
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import Any, TypeAlias, cast
 
 from chaos.sim.history import SimHistory
-from chaos.sim.rollout import DELAY_S, JudgedState
+from chaos.sim.rollout import DELAY_S, JudgedState, Rollout
 from cluster.clock import Clock, GuardedClock
-from cluster.consensus import Consensus, ConsensusConfig
-from cluster.history import FinishedJob
+from cluster.consensus import ConsensusConfig
+from cluster.history import FinishedJob, History
 from cluster.history.hourly_and_daily_totals import Key, Total
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, OWN, Support
-from cluster.node import Node
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
 from cluster.raft_state import RaftState
-from cluster.settings import Settings
-from quorate.testing.simulation.consensus import SimConsensus, Snapshot
-from quorate.testing.simulation.node import RightClock
-from quorate.testing.simulation.node_clock import SimClock
-
-if TYPE_CHECKING:
-    from chaos.sim.link import Connection
-    from chaos.sim.world import World
-
-T = TypeVar("T")
+from quorate.testing.simulation.consensus import SimConsensus
+from quorate.testing.simulation.node import LedgerStorage, RightClock, SimulatedNode
+from quorate.testing.simulation.replicated_log import Ledger
 
 WORKER_TTL_MS = 3_000
 TARGET_S = 300.0  # Scaling asks for enough workers that no job waits longer.
-SNAPSHOT_ENTRIES = 300  # after so many a node takes one; when it starts again it applies the rest
-
-NODE: contextvars.ContextVar[SimNode | None] = contextvars.ContextVar("node", default=None)
-
-
-@dataclass
-class Disk:
-    """What survives a crash."""
-
-    snapshot: Snapshot | None = None
-    history: dict[int, dict[int, FinishedJob]] = field(default_factory=dict)
-    totals: dict[Key, Total] = field(default_factory=dict)  # the run times of earlier days
-    gaps: list[tuple[int, int]] = field(default_factory=list)  # skipped by installed snapshots
+SNAPSHOT_ENTRIES = 300  # A node takes a snapshot after this many entries.
+SETTINGS: dict[str, Any] = {
+    "worker_ttl_seconds": WORKER_TTL_MS / 1000,
+    "worker_reconnect_grace_seconds": 1.0,
+    "dead_letters_max": 40,
+    "feature_level_delay_seconds": DELAY_S,
+    "scaling_target_seconds": TARGET_S,
+    "scaling_patterns": False,  # `SimHistory` has no arrival times.
+}
 
 
-class SimNode(Node):
-    """A member of the cluster across its restarts. Each `boot` builds new parts."""
+class SnapshotStorage(LedgerStorage):
+    """One node's snapshot and history. If `guard_ms` is 0, the node follows every jump of its
+    clock. With a `rollout`, the node runs the release that the rollout has given it."""
 
-    consensus: SimConsensus
-    history: SimHistory  # type: ignore[assignment]
+    def __init__(
+        self,
+        ledger: Ledger,
+        fail: Callable[[str], None],
+        guard_ms: int = 0,
+        rollout: Rollout | None = None,
+    ) -> None:
+        super().__init__(ledger)
+        self._fail, self._guard_ms, self._rollout = fail, guard_ms, rollout
+        self.history: dict[int, dict[int, FinishedJob]] = {}
+        self.totals: dict[Key, Total] = {}  # The run times of earlier days.
+        self.gaps: list[tuple[int, int]] = []  # The entries that installed snapshots have skipped.
 
-    def __init__(self, world: World, node_id: str, worker_ttl_ms: int = WORKER_TTL_MS) -> None:
-        self.wall = SimClock(world.loop, world.time)  # `clock` follows it, or guards against jumps.
-        settings = Settings(
-            data=Path("/nowhere"),
-            fast_paths=world.fast_paths,
-            worker_ttl_seconds=worker_ttl_ms / 1000,
-            worker_reconnect_grace_seconds=1.0,
-            dead_letters_max=40,
-            feature_level_delay_seconds=DELAY_S,
-            scaling_target_seconds=TARGET_S,
-            scaling_patterns=False,  # `SimHistory` has no arrival times.
-        )
-        super().__init__(settings, self.wall)
-        self._level_file.write = lambda: None  # type: ignore[method-assign]
-        self.world = world
-        self.id = node_id
-        self.disk = Disk()
-        self.alive = False
-        self.incarnation = 0
-        self.connections: dict[Connection, None] = {}
-        self.context = contextvars.copy_context()
-        self.tasks: dict[asyncio.Task[Any], None] = {}
-
-    # -- life ------------------------------------------------------------------------------------
-
-    def boot(self) -> None:
-        self.incarnation += 1
-        self.alive = True
-        self.context = contextvars.copy_context()
-        self.context.run(NODE.set, self)
-        self.context.run(self._build)
-        self.spawn(self._join())
-        self.world.trace(f"start {self.id}")
-
-    def crash(self) -> None:
-        """kill -9: no goodbye, no callback, no flush."""
-        self.alive = False
-        self.world.trace(f"crash {self.id}")
-        self.consensus.abort()
-        self.history.crash()
-        for task in list(self.tasks):
-            task.cancel()
-        self.tasks.clear()
-        for connection in list(self.connections):
-            connection.node_died()
-        self.connections.clear()
-
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run something as part of this node."""
-        return self.world.loop.create_task(work, context=self.context)
-
-    def adopt(self, task: asyncio.Task[Any]) -> None:
-        self.tasks[task] = None
-        task.add_done_callback(lambda done: self.tasks.pop(done, None))
-
-    # -- parts -----------------------------------------------------------------------------------
-
-    def _build(self) -> None:
-        world = self.world
-        held = self.disk.snapshot[0] if self.disk.snapshot is not None else 0
-        self._next_snapshot = held + SNAPSHOT_ENTRIES
-        guard_ms = world.guard_ms
-        self.clock = GuardedClock(self.wall, guard_ms) if guard_ms else RightClock(self.wall)
-        self.clock.guard.is_vouched = True  # A new leader cannot compare clocks with its peers.
-        super()._build()
-        self.registry._verdicts._rng = Random(world.rng.random())
-        self.raft.on_effects(self._on_entry)
-
-    def open_history(self, *unused: object) -> SimHistory:  # type: ignore[override]
-        return SimHistory(self.world.loop, self.disk.history, self.disk.totals)
-
-    def _consensus_config(self, support: Support = OWN) -> ConsensusConfig:
-        peers = tuple(each for each in self.world.node_ids if each != self.id)
-        data, fast_paths = self.settings.data, self.settings.fast_paths
-        return ConsensusConfig(self.id, self.id, peers, data, fast_paths=fast_paths)
-
-    def make_raft(  # type: ignore[override]
+    def make_raft(
         self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
     ) -> RaftState:
-        make, rollout = cast(Any, self._make_consensus), self.world.rollout
-        if rollout is None:
-            raft = RaftState(config, clock, self.id, make, level=HIGHEST_LEVEL)
+        make: Any = partial(SimConsensus, self.ledger, fail=self._fail)
+        if (rollout := self._rollout) is None:
+            raft = RaftState(config, clock, own_http, make, support, HIGHEST_LEVEL)
             raft.state.tables.order_idle_queues()  # as raising the level would have done
             return raft
-        support = Support(rollout.releases[self.id])
-        told = replace(config, meta=support.meta(), on_fatal=partial(rollout.refuses, self))
-        return JudgedState(rollout, self, told, clock, self.id, make, support)
+        support = Support(rollout.releases[self.node.id])
+        meta = {"http": own_http, **support.meta()}
+        config = replace(config, meta=meta, on_fatal=self._refuse)
+        return JudgedState(rollout, self.node, config, clock, own_http, make, support)
 
-    async def _join(self) -> None:
+    def open_history(self, *unused: object) -> History:  # type: ignore[override]
+        return cast(History, SimHistory(self.node.cluster.loop, self.history, self.totals))
+
+    def open(self) -> None:
+        node, guard_ms = self.node, self._guard_ms
+        node.clock = GuardedClock(node.wall, guard_ms) if guard_ms else RightClock(node.wall)
+        node.clock.guard.is_vouched = True  # A new leader cannot compare clocks with its peers.
+        node._on_give_up = lambda actor: self._fail(f"{actor} gave up")  # type: ignore[method-assign]
+        super().open()
+        self._next_snapshot = (self.snapshot[0] if self.snapshot else 0) + SNAPSHOT_ENTRIES
+        node.raft.on_effects(self._on_entry)
+
+    async def start(self) -> None:
         try:
-            await self.consensus.start()
+            await super().start()
         except ValueError as error:
-            if self.world.rollout is None:
-                raise
-            self.world.rollout.refuses(self, str(error))
+            self._refuse(str(error))
 
-    def _make_consensus(
-        self, config: ConsensusConfig, machine: RaftState, on_role: Callable[..., None]
-    ) -> Consensus:
-        consensus = SimConsensus(self.world.ledger, config, machine, on_role, self.world.fail)
-        consensus.snapshot = self.disk.snapshot
-        self.consensus = consensus
-        return cast(Consensus, consensus)
-
-    def _on_leadership(self, leads: bool) -> None:
-        self.world.trace(f"{'leads' if leads else 'resigns'} {self.id} epoch {self.raft.epoch}")
-        super()._on_leadership(leads)
-
-    def _on_give_up(self, actor: str) -> None:
-        self.world.fail(f"{self.id}: {actor} gave up")
+    def _refuse(self, reason: str) -> None:
+        """Handles data that the node cannot read, which is legal only for an older release."""
+        if self._rollout is None:
+            self._fail(reason)
+        else:
+            self._rollout.refuses(self.node, reason)
 
     def _on_entry(self, effects: Effects, index: int) -> None:
-        self.world.observe(self, effects, index)
         if index >= self._next_snapshot:
             self._next_snapshot = index + SNAPSHOT_ENTRIES
-            self.spawn(self.snapshot())
+            self.node.process.spawn(self.take_snapshot())
 
-    # -- disk ------------------------------------------------------------------------------------
+    async def take_snapshot(self) -> None:
+        """Writes a snapshot and drops the log before it."""
+        index, chunks = self.consensus.applied_index, list(self.node.raft.snapshot())
+        await self.node.raft.before_truncate(index)
+        self.snapshot = (index, chunks)
+        self.node.cluster.trace(f"snapshot {self.node.name} at {index}")
 
-    async def snapshot(self) -> None:
-        """Write a snapshot and drop the log before it."""
-        index, chunks = self.consensus.applied_index, list(self.raft.snapshot())
-        await self.raft.before_truncate(index)
-        self.disk.snapshot = (index, chunks)
-        self.world.trace(f"snapshot {self.id} at {index}")
+    def install_from(self, leader: SimNode) -> bool:
+        """Installs the state of a node that is ahead. Returns whether that has happened."""
+        node, consensus = self.node, self.consensus
+        before, index = consensus.applied_index, leader.storage.consensus.applied_index
+        if index <= before:
+            return False
+        try:
+            node.process.context.run(consensus.install, index, list(leader.raft.snapshot()))
+        except ValueError as error:
+            self._refuse(str(error))
+        if consensus.applied_index != index:
+            return False
+        self.snapshot = consensus.snapshot
+        self.gaps.append((before, index))
+        node.cluster.trace(f"install {node.name} {before} -> {index}")
+        return True
 
-    def install_from(self, leader: SimNode) -> None:
-        """Take over the state of a node that is ahead."""
-        before, index = self.consensus.applied_index, leader.consensus.applied_index
-        if index > before and self.consensus is not leader.consensus:
-            try:
-                self.context.run(self.consensus.install, index, list(leader.raft.snapshot()))
-            except ValueError as error:
-                if self.world.rollout is None:
-                    raise
-                self.world.rollout.refuses(self, str(error))
-            if self.consensus.applied_index == index:
-                self.disk.snapshot = self.consensus.snapshot
-                self.disk.gaps.append((before, index))
-                self.world.trace(f"install {self.id} {before} -> {index}")
-                self.world.restored(self, index)
+
+SimNode: TypeAlias = SimulatedNode[SnapshotStorage]

@@ -138,7 +138,7 @@ class Reaper(SimClient):
         """Each job once: a killed one does not come back here."""
         for job in ready_rows(effects):
             life_s = self.world.rng.choice((0.1, 1.0, 30.0, 200.0))
-            self.world.loop.call_later(life_s, self._doom, job.id)
+            self.world.cluster.later(life_s, self._doom, job.id)
 
     def _doom(self, job_id: int) -> None:
         self._dying.append(job_id)

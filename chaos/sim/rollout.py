@@ -8,6 +8,7 @@ thing: that, and nothing about how it is prevented, is what is judged here.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -93,7 +94,7 @@ class Rollout:
         self._world = world
         self._rng = Random(f"rollout {world.seed}")
         self._old = self._rng.randrange(MANY, NEW)
-        self.releases = dict.fromkeys(world.node_ids, self._old)
+        self.releases = defaultdict[str, int](lambda: self._old)  # by node id
         self.level = BASE_LEVEL  # as far as any node knows
         self.refusals = 0
         self.changes = 0
@@ -123,7 +124,7 @@ class Rollout:
     def _change(self, node: SimNode, release: int) -> None:
         if self._stopped or self.releases[node.id] == release:
             return
-        self._world.trace(f"{node.id} gets the release of level {release}")
+        self._world.trace(f"{node.name} gets the release of level {release}")
         self.releases[node.id] = release
         self.changes += 1
         if node.alive:
@@ -132,7 +133,7 @@ class Rollout:
 
     def _start_later(self, node: SimNode) -> None:
         delay_s = self._rng.uniform(0.1, 2.0)
-        self._world.loop.call_later(delay_s, lambda: None if node.alive else node.boot())
+        self._world.cluster.later(delay_s, node.boot)
 
     def finish(self) -> None:
         """Everybody has the new release, before what is down is started."""
@@ -141,8 +142,7 @@ class Rollout:
         for node in self._world.nodes.values():
             if self.releases[node.id] != NEW:
                 self.releases[node.id] = NEW
-                if node.alive:
-                    node.crash()
+                node.crash()
 
     async def raised(self) -> None:
         """Once all run the new release, the level follows by itself."""
@@ -159,7 +159,7 @@ class Rollout:
 
     def met(self, node: SimNode, what: str) -> None:
         known = node.raft.support.highest
-        self._world.fail(f"{node.id} met {what}; its release knows {known}")
+        self._world.fail(f"{node.name} met {what}; its release knows {known}")
 
     def proposed(self, command: type, fields: list[Any], level: int) -> None:
         if COMMAND_LEVELS[command] > level:
@@ -167,18 +167,17 @@ class Rollout:
         if command is RaiseLevel:
             for node in self._world.nodes.values():
                 if not node.alive or node.raft.support.highest < fields[0]:
-                    self._world.fail(f"the level was raised to {fields[0]} without {node.id}")
+                    self._world.fail(f"the level was raised to {fields[0]} without {node.name}")
 
     def reached(self, level: int) -> None:
         self.level = max(self.level, level)
 
     def refuses(self, node: SimNode, why: str) -> None:
         """A node ends itself, or cannot start, and says why. Right if its release is too old."""
-        self._world.trace(f"{node.id} refuses: {why}")
+        self._world.trace(f"{node.name} refuses: {why}")
         if "feature level" not in why or node.raft.support.highest >= self.level:
-            self._world.fail(f"{node.id} ended without need: {why}")
+            self._world.fail(f"{node.name} ended without need: {why}")
         self.refusals += 1
-        if node.alive:
-            node.crash()
+        node.crash(deferred=True)
         self.releases[node.id] = NEW  # its operator has read it
         self._start_later(node)

@@ -15,12 +15,13 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock, patch
 
+from chaos.sim.chronicle import simulated_cluster
 from chaos.sim.client import propose
 from chaos.sim.keda import Keda
-from chaos.sim.node import TARGET_S, SimNode
+from chaos.sim.node import TARGET_S, SimNode, SnapshotStorage
 from chaos.sim.timetable import DAY_MS, few
 from chaos.sim.worker import Key, SimWorker
-from chaos.sim.world import World, owned_task
+from chaos.sim.world import World
 from cluster.api.workers.scaling import pools_of, view_of
 from cluster.history.hourly_and_daily_totals import Key as TotalKey
 from cluster.history.hourly_and_daily_totals import Total
@@ -31,7 +32,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from quorate.cli.cluster.actuator import Actuator, Bounds, Command
 from quorate.errors import NotFound, QuorateError, Unavailable
 from quorate.testing.simulation.clock import EPOCH_MS
-from quorate.testing.simulation.loop import VirtualLoop, close
+from quorate.testing.simulation.cluster import Cluster
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.scaling import PoolView, ReleasedView
 
@@ -63,12 +64,12 @@ class Hand(SimWorker):
 class Site(World):
     """A cluster, its machines, and whoever scales them."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, nodes: int, usual_s: float) -> None:
-        super().__init__(loop, 1, nodes, False, few)
+    def __init__(self, cluster: Cluster[SnapshotStorage], nodes: int, usual_s: float) -> None:
+        super().__init__(cluster, 1, nodes, False, few)
         self.peaceful = True
         self.checkers = []  # these walk through all jobs
         self.nemesis = Mock()  # It is told of due schedules, and harms nobody here.
-        self.time.epoch_ms = EPOCH_MS
+        self.cluster.clock.epoch_ms = EPOCH_MS
         self.asked: list[tuple[float, int]] = []  # when, and for how many workers
         self.last_start_s = 0.0
         self.begun = 0
@@ -81,8 +82,8 @@ class Site(World):
         self._coming = self._started = 0
         ran = Total(1, 1, round(usual_s * 1000))
         for node in self.nodes.values():
-            node.disk.totals[TotalKey("task", QUEUE, TASK, "completed")] = ran
-            node.boot()
+            node.storage.totals[TotalKey("task", QUEUE, TASK, "completed")] = ran
+            cluster.soon(node.boot)
 
     # -- machines --------------------------------------------------------------------------------
 
@@ -152,7 +153,7 @@ class Site(World):
         worker_slots: int | None = None,
     ) -> Sequence[PoolView]:
         node, scaling = self._leading()
-        found = await node.spawn(pools_of(scaling, target_seconds or 0))
+        found = await node.process.spawn(pools_of(scaling, target_seconds or 0))
         self.seen = [view_of(name, need, worker_slots or 0) for name, need in found.items()]
         self.views += [(self.loop.time(), view) for view in self.seen]
         if pool not in found:
@@ -161,11 +162,11 @@ class Site(World):
 
     async def release(self, pool: str, *, keep: int) -> Sequence[ReleasedView]:
         node, scaling = self._leading()
-        found = await node.spawn(pools_of(scaling))
+        found = await node.process.spawn(pools_of(scaling))
         if pool not in found:
             raise NotFound(pool)
         asked_s = self.loop.time()
-        left = await node.spawn(scaling.release(found[pool].pool.key, 0, keep=keep))
+        left = await node.process.spawn(scaling.release(found[pool].pool.key, 0, keep=keep))
         for row in left:
             if not row.running:
                 self.released.setdefault(row.spec.name, asked_s)
@@ -183,10 +184,10 @@ class Site(World):
     async def submit(self, seconds: Sequence[float], due_s: float = 0) -> None:
         await asyncio.sleep(1)  # until somebody leads
         node, spec = self._leading()[0], JobSpec(TASK, QUEUE, 5, 0, timeout_ms=TIMEOUT_MS)
-        due_ms = self.time.now_ms() + round(due_s * 1000) if due_s else 0
+        due_ms = self.cluster.clock.now_ms() + round(due_s * 1000) if due_s else 0
         for start in range(0, len(seconds), SUBMITTED_AT_ONCE):
             some = [b"%.3f" % each for each in seconds[start : start + SUBMITTED_AT_ONCE]]
-            await node.spawn(propose(node, SubmitJobs([JobGroup(spec, some, due_ms)])))
+            await node.process.spawn(propose(node, SubmitJobs([JobGroup(spec, some, due_ms)])))
 
     def busy(self) -> int:
         return sum(len(worker.running) for worker in self.workers)
@@ -207,8 +208,8 @@ async def nine(site: Site) -> list[tuple[str, bool]]:
     nine_s = site.loop.time() + 300
     site.on_release = lambda: site.submit([2.0] * 200_000, nine_s - site.loop.time() - 1)
     node, spec = site._leading()[0], JobSpec(RELEASE, QUEUE, 5, 0, timeout_ms=TIMEOUT_MS)
-    daily = PutSchedule("nine", spec, b"2", "", DAY_MS, site.time.now_ms() + 120_000)
-    await node.spawn(propose(node, daily))
+    daily = PutSchedule("nine", spec, b"2", "", DAY_MS, site.cluster.clock.now_ms() + 120_000)
+    await node.process.spawn(propose(node, daily))
     await _for(site, Bounds(maximum=1_000), 300 + TARGET_S + 60)
     asked_s, workers = next(((s, n) for s, n in site.asked if n > 1), (0.0, 0))
     most = max(workers for _, workers in site.asked)
@@ -296,7 +297,7 @@ async def limit(site: Site) -> list[tuple[str, bool]]:
     """100,000 jobs wait for an API that takes 5 at a time."""
     await site.submit([2.0])
     node = site._leading()[0]
-    await node.spawn(propose(node, SetLimit("task", TASK, concurrency=5)))
+    await node.process.spawn(propose(node, SetLimit("task", TASK, concurrency=5)))
     await site.submit([2.0] * 100_000)
     await _for(site, Bounds(), 600)
     wanted = {view.wanted_slots for _, view in site.views}
@@ -322,14 +323,11 @@ SCENARIOS: dict[str, tuple[Play, int, float]] = {  # nodes, and how long jobs us
 def play(name: str) -> list[tuple[str, bool]]:
     """What was seen, and whether it is as it should be."""
     scene, nodes, usual_s = SCENARIOS[name]
-    loop = VirtualLoop()
-    loop.set_task_factory(owned_task)
-    site = Site(loop, nodes, usual_s)
-    try:
-        found = loop.run_until_complete(scene(site))
+    with simulated_cluster() as cluster:
+        site = Site(cluster, nodes, usual_s)
+        with site.checking_pushes():
+            found = cluster.loop.run_until_complete(scene(site))
         return [*found, *((failure, False) for failure in site.failures[:5])]
-    finally:
-        close(loop)
 
 
 def main() -> int:

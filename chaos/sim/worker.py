@@ -10,9 +10,12 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from chaos.sim.link import HEARTBEAT_S, Connection, Frame
+from chaos.sim.link import Connection
 from chaos.sim.node import WORKER_TTL_MS
 from cluster.machine.shared_value_types import WorkerSpec
+from cluster.settings import parse_address
+from quorate.testing.simulation.network import NoNetwork
+from quorate.wire.frames import from_node
 from quorate.wire.frames.from_node import Assignment
 
 if TYPE_CHECKING:
@@ -21,6 +24,7 @@ if TYPE_CHECKING:
 
 Key = tuple[int, int]
 
+HEARTBEAT_S = WORKER_TTL_MS / 3000
 FLUSH_S = 0.002
 SILENCE_S = WORKER_TTL_MS / 1000
 STOP_S = 0.02  # a cancelled job takes so long to stop
@@ -73,7 +77,7 @@ class SimWorker:
         self.tries = 0
         self._hint: str | None = None
         self._stalled_until_s = 0.0
-        self._inbox: list[tuple[Connection, Frame]] = []
+        self._inbox: list[tuple[Connection, from_node.Incoming]] = []
         self._received_at_s = 0.0
         self._flush_timer: asyncio.TimerHandle | None = None
         self._later(world.rng.uniform(0, 0.1), self._connect)
@@ -116,16 +120,30 @@ class SimWorker:
             self._retry()
             return
         self._received_at_s = self.world.loop.time()
-        self.connection = Connection(self.world, self, node)
-        claimed = list(dict.fromkeys([*self.running, *self.results.held]))
-        self.connection.from_worker(("register", self.spec, self.worker_id, claimed))
+        world, address = self.world, parse_address(node.settings.http, "http")
+        try:
+            connect = world.loop.network.connect
+            _, self.connection = world.users.context.copy().run(
+                connect, lambda: Connection(self), address
+            )
+        except NoNetwork:  # The node is still starting.
+            self._retry()
+
+    def register(self, connection: Connection) -> None:
+        spec = self.spec
+        offer = {
+            "name": spec.name, "slots": spec.slots, "queues": spec.queues, "tasks": spec.tasks,
+            "labels": spec.labels, "worker_id": f"w{self.worker_id}" if self.worker_id else None,
+            "running": list(dict.fromkeys([*self.running, *self.results.held])),
+        }  # fmt: skip
+        connection.send(("register", offer))
 
     def _find_leader(self) -> SimNode | None:
         world, hint = self.world, self._hint
         self._hint = None
         nodes = [node for node in world.nodes.values() if node.alive and world.reachable(node)]
         if hint is not None:
-            return next((node for node in nodes if node.id == hint), None)
+            return next((node for node in nodes if node.url == hint), None)
         if not nodes:
             return None
         asked = world.rng.choice(nodes)
@@ -147,11 +165,7 @@ class SimWorker:
         connection, self.connection = self.connection, None
         self.registered = False
         if connection is not None:
-            connection.worker_open = False
-            rng = self.world.rng
-            self.world.loop.call_later(
-                rng.uniform(0, 0.05), connection.close_node_end, context=connection.node.context
-            )
+            connection.line.close()
 
     def _beat(self) -> None:
         self._later(HEARTBEAT_S, self._beat)
@@ -161,11 +175,11 @@ class SimWorker:
             self._drop_link()
             self._retry()
         elif self.registered:
-            self.connection.from_worker(("heartbeat",))
+            self.connection.send(("heartbeat",))
 
     # -- receiving -------------------------------------------------------------------------------
 
-    def receive(self, connection: Connection, frame: Frame) -> None:
+    def receive(self, connection: Connection, frame: from_node.Incoming) -> None:
         if not self.alive or connection is not self.connection:
             return
         if self.world.loop.time() < self._stalled_until_s:
@@ -180,32 +194,35 @@ class SimWorker:
         for connection, frame in inbox:
             self.receive(connection, frame)
 
-    def _handle(self, frame: Frame) -> None:
+    def _handle(self, frame: from_node.Incoming) -> None:
         self._received_at_s = self.world.loop.time()
-        kind = frame[0]
-        if kind == "registered":
-            self._registered(frame[1], frame[2])
-        elif kind == "jobs":
-            if not self.registered:
-                self.world.fail(f"{self.name}: jobs came before the registration's answer")
-            for job in frame[1]:
-                self._start(job)
-        elif kind in ("cancel", "stop"):
-            end = self._stop if kind == "cancel" else self._end_early
-            for key in frame[1]:
-                end(key)
-        elif kind == "ack":
-            for item in self.results.unacked.pop(frame[1], ("", []))[1]:
-                self.results.held.pop(item[:2], None)
-            self._leave_if_idle()
-        elif kind == "drain":
-            if not self.registered:
-                self.world.fail(f"{self.name}: drain came before the registration's answer")
-            self.drain()
-        elif kind == "moved":
-            self._hint = frame[1].removeprefix("http://") if frame[1] else None
-            self._drop_link()
-            self._retry()
+        if isinstance(frame, from_node.Jobs | from_node.Drain) and not self.registered:
+            self.world.fail(f"{self.name}: {frame} came before the registration's answer")
+        match frame:
+            case from_node.Registered():
+                self._registered(int(frame.worker_id.removeprefix("w")), frame.stale)
+            case from_node.Jobs():
+                for job in frame.jobs:
+                    self._start(job)
+            case from_node.Cancel() | from_node.Stop():
+                end = self._stop if isinstance(frame, from_node.Cancel) else self._end_early
+                for key in frame.keys:
+                    end(key)
+            case from_node.Ack():
+                self._acknowledged(frame.seq)
+            case from_node.Drain():
+                self.drain()
+            case from_node.Moved():
+                self._hint = frame.leader
+                self._drop_link()
+                self._retry()
+            case from_node.Error() if frame.code != "try_again":
+                self.world.fail(f"{self.name} was refused: {frame.message}")
+
+    def _acknowledged(self, seq: int) -> None:
+        for item in self.results.unacked.pop(seq, ("", []))[1]:
+            self.results.held.pop(item[:2], None)
+        self._leave_if_idle()
 
     def _registered(self, worker_id: int, stale: list[Key]) -> None:
         self.worker_id = worker_id
@@ -217,7 +234,7 @@ class SimWorker:
         self._flush_soon()
         if self.draining:
             assert self.connection is not None
-            self.connection.from_worker(("drain",))
+            self.connection.send(("drain",))
             self._leave_if_idle()
 
     # -- working ---------------------------------------------------------------------------------
@@ -304,10 +321,10 @@ class SimWorker:
                 results.seq += 1
                 results.unacked[results.seq] = (kind, items)
                 results.queued[kind] = []
-                connection.from_worker((kind, results.seq, items, credit))
+                connection.send((kind, results.seq, items, credit))
                 credit = 0
         if credit:
-            connection.from_worker(("credit", credit))
+            connection.send(("credit", credit))
 
     # -- leaving and misbehaving -------------------------------------------------------------------
 
@@ -315,13 +332,13 @@ class SimWorker:
         if not self.draining:
             self.draining = True
             if self.connection is not None and self.registered:
-                self.connection.from_worker(("drain",))
+                self.connection.send(("drain",))
             self._leave_if_idle()
 
     def _leave_if_idle(self) -> None:
         idle = not self.running and not self.results.held
         if self.draining and idle and self.connection is not None and self.registered:
-            self.connection.from_worker(("bye",))
+            self.connection.send(("bye",))
             self._drop_link()
             self.alive = False
             self.world.worker_left(self)

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, cast
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -30,14 +32,14 @@ from chaos.sim.checkers import (
     SameDigests,
     Submissions,
 )
-from chaos.sim.chronicle import Chronicle, live_through
+from chaos.sim.chronicle import Chronicle, live_through, shut_down, simulated_cluster
 from chaos.sim.client import SimClient
 from chaos.sim.fast_paths import BothWays, low_thresholds
 from chaos.sim.flows import FlowClient, Flows
 from chaos.sim.holds import ReallyHeld, SlowWorker
 from chaos.sim.limits import LABELS, KeyedClient, LimitsKept, Warden
 from chaos.sim.nemesis import WRONG_MS_MAX, Nemesis
-from chaos.sim.node import NODE, SimNode
+from chaos.sim.node import SETTINGS, SimNode, SnapshotStorage
 from chaos.sim.occurrences import Occurrences
 from chaos.sim.operator import Operator, Reaper
 from chaos.sim.regrets import RegretfulClient, Regrets
@@ -45,13 +47,16 @@ from chaos.sim.rollout import Rollout
 from chaos.sim.timetable import CALENDAR, LEAD_MS, Scene, few
 from chaos.sim.worker import SimWorker
 from cluster.actors.alerts import evaluator
+from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.api.workers import stream
 from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workflows import advancing as items
-from quorate.testing.simulation.clock import TrueTime
+from quorate.testing.simulation.cluster import Cluster, Quorum
 from quorate.testing.simulation.ledger import Ledger
-from quorate.testing.simulation.loop import VirtualLoop, close
+from quorate.testing.simulation.patch_running_loop import SimulatedLoop
+from quorate.testing.simulation.process_task_tracking import Process
 from quorate.wire.frames.from_node import Assignment
 
 SETTLE_S = 600.0  # after the faults, everything must have ended within this
@@ -85,9 +90,11 @@ class Report:
 class World(Chronicle):
     """Everything of one run. Parts call `fail` when something is wrong; the run then ends."""
 
+    loop: SimulatedLoop
+
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
+        cluster: Cluster[SnapshotStorage],
         seed: int,
         nodes: int,
         echo: bool,
@@ -100,7 +107,10 @@ class World(Chronicle):
         regrets: bool = False,
         fast_paths: bool = True,
     ) -> None:
-        super().__init__(loop, echo)
+        super().__init__(cluster.loop, echo)
+        self.cluster, self.leader = cluster, cluster.leader
+        cluster.trace, cluster.on_built = self.trace, self._watch_node
+        self.loop.network.latency_s = self.wire_s
         self.seed = seed
         self.fast_paths = fast_paths
         self.rng = Random(seed)
@@ -109,17 +119,18 @@ class World(Chronicle):
         self.load = self.rng.choice((0.05, 1.0, 3.0, 3.0))  # requests per second and client
         self.slots_max = self.rng.choice((2, 8))
         self.scene = stage(self.rng)
-        self.time = TrueTime(loop, self.scene.moment_ms - LEAD_MS)
+        cluster.clock.epoch_ms = self.scene.moment_ms - LEAD_MS
         self.timetable = {entry.id: entry for entry in self.scene.entries}
         self.days: dict[str, frozenset[int]] = {CALENDAR: frozenset()}
         self.guard_ms = self.rng.choice((0, CLOCK_JUMP_MS))  # 0: clocks are followed blindly
-        self.node_ids = tuple(f"n{number}" for number in range(1, nodes + 1))
-        self.ledger = Ledger(loop, self.rng, nodes)
+        self.ledger = Ledger(cast(Any, Quorum(self.loop)), self.rng, nodes)
         self.rollout = Rollout(self) if rolls else None  # where there are two releases
-        self.nodes = {node_id: SimNode(self, node_id) for node_id in self.node_ids}
+        storage = partial(SnapshotStorage, self.ledger, self.fail, self.guard_ms, self.rollout)
+        members = cluster.add_nodes("n", nodes, storage, fast_paths=fast_paths, **SETTINGS)
+        self.nodes = {node.id: node for node in members}
         self.workers: list[SimWorker] = []
         self.reaper: Reaper | None = None  # where there are no workers
-        self.unreachable: set[str] = set()  # nodes that workers and clients cannot reach
+        self.users = Process("users")  # The place of all workers and clients on the network.
         self.requests: dict[str, int] = {}
         self.acked: dict[str, list[int]] = {}
         self.acked_cancels: dict[int, None] = {}
@@ -153,6 +164,26 @@ class World(Chronicle):
 
     # -- what parts say --------------------------------------------------------------------------
 
+    def _watch_node(self, node: SimNode) -> None:
+        def trace_role(leads: bool) -> None:
+            self.trace(f"{'leads' if leads else 'resigns'} {node.name} epoch {node.raft.epoch}")
+
+        node.raft.on_leadership(trace_role)
+        node.raft.on_effects(partial(self.observe, node))
+
+    def checking_pushes(self) -> AbstractContextManager[object]:
+        """Fails the run if a node sends a worker an attempt that is not assigned to it."""
+        send_jobs = stream.Connection.send_jobs
+
+        def send_checked(sink: stream.Connection, jobs: Assigned) -> None:
+            for job in jobs.rows():
+                row = sink.services.raft.state.tables.jobs.get(job.job_id)
+                if row is None or (row.attempt, row.worker_id) != (job.attempt, sink.worker_id):
+                    self.fail(f"a node pushes {(job.job_id, job.attempt)}: not assigned")
+            send_jobs(sink, jobs)
+
+        return patch.object(stream.Connection, "send_jobs", send_checked)
+
     def observe(self, node: SimNode, effects: Effects, index: int) -> None:
         """A node applied an entry."""
         self._digests.applied(node, index)
@@ -160,7 +191,7 @@ class World(Chronicle):
             return
         self.front = index
         state = node.raft.state
-        self.trace(f"entry {index} by {node.id} digest {state.digest:08x} now {state.now_ms}")
+        self.trace(f"entry {index} by {node.name} digest {state.digest:08x} now {state.now_ms}")
         if effects.schedules_due:
             self.nemesis.schedules_due(node)
         if self.reaper is not None:
@@ -187,7 +218,7 @@ class World(Chronicle):
 
     def waited(self, node: SimNode, job_id: int) -> None:
         """A waiter was told that the job is over: on that node it must not be live."""
-        self.trace(f"waited for {job_id} at {node.id}")
+        self.trace(f"waited for {job_id} at {node.name}")
 
     def backfilled(self, schedule_id: str, backfill_id: int, nominals: list[int]) -> None:
         """An operator was told that these will run."""
@@ -214,22 +245,14 @@ class World(Chronicle):
         return self.rng.uniform(0.05, 0.4) if slow else self.rng.uniform(0.0002, 0.003)
 
     def reachable(self, node: SimNode) -> bool:
-        return node.id not in self.unreachable
-
-    def leader(self) -> SimNode | None:
-        """The node that the quorum follows, if it is ready."""
-        for node in self.nodes.values():
-            leads = node.alive and self.ledger.leader is node.consensus
-            if leads and node.raft.is_leader:
-                return node
-        return None
+        return not self.loop.network.is_cut(self.users, node.process)
 
     def true_now_ms(self) -> int:
-        return self.time.now_ms()
+        return self.cluster.clock.now_ms()
 
     def latest_now_ms(self) -> int:
         """Replicated time as far as any node knows, and the true time if that is later."""
-        known = [node.raft.state.now_ms for node in self.nodes.values() if node.incarnation]
+        known = [node.raft.state.now_ms for node in self.nodes.values()]
         return max(self.true_now_ms(), *known)
 
     def any_worker(self) -> SimWorker | None:
@@ -361,7 +384,7 @@ class World(Chronicle):
             output = b"%d.%d" % (job_id, attempt)
             self.produced((job_id, attempt), "done")
             work = leader.registry.complete(0, [job_id], [attempt], [output], None)
-            leader.spawn(self.quietly(work))
+            leader.process.spawn(self.quietly(work))
 
     async def _settle(self, ignored: tuple[str, ...]) -> None:
         deadline_s = self.loop.time() + SETTLE_S
@@ -401,24 +424,16 @@ def run_seed(
     fast_paths: bool = True,
 ) -> Report:
     """Live through one history. The report lists what went wrong; empty is good."""
-    loop = VirtualLoop()
-    loop.set_task_factory(owned_task)
-    world = World(
-        loop, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, regrets, fast_paths
-    )
-    with (
-        low_thresholds(),
-        patch.object(items, "READ_AT_ONCE", 2),
-        patch.object(evaluator, "REST", 0),  # Its pauses would depend on real CPU time.
-    ):
-        return live_through(world, world.run(minutes, clients), world.report, lambda: close(loop))
-
-
-def owned_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    """Tasks that a node starts are the node's, so that a crash ends them."""
-    task: asyncio.Task[Any] = asyncio.Task(work, loop=loop, **options)
-    context = options.get("context")
-    node = context.get(NODE) if context is not None else NODE.get()
-    if node is not None:
-        node.adopt(task)
-    return task
+    with simulated_cluster() as cluster:
+        world = World(
+            cluster, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, regrets,
+            fast_paths,
+        )  # fmt: skip
+        with (
+            low_thresholds(),
+            world.checking_pushes(),
+            patch.object(items, "READ_AT_ONCE", 2),
+            patch.object(evaluator, "REST", 0),  # Its pauses would depend on real CPU time.
+        ):
+            story, close = world.run(minutes, clients), partial(shut_down, cluster)
+            return live_through(world, story, world.report, close, ("quorate", "aiohttp"))

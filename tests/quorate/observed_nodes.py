@@ -33,11 +33,10 @@ from cluster.api.workers.stream import Connection
 from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
 from cluster.machine.jobs import lifecycle
 from cluster.node import Node
-from cluster.settings import Settings
 from quorate import Handle, Scheduler, Worker
 from quorate.testing.simulation import cluster as simulated_cluster
 from quorate.testing.simulation.network import Line
-from quorate.testing.simulation.node import SimulatedNode, settings_of
+from quorate.testing.simulation.node import SimulatedNode
 from quorate.testing.simulation.process_task_tracking import Process
 from quorate.testing.simulation.time_and_fault_control import World, simulate
 from quorate.testing.simulation.worker import SimulatedWorker
@@ -303,15 +302,12 @@ class ObservedCluster(Observer):
                         await asyncio.gather(worker.task, return_exceptions=True)
 
     def _patch(self, stack: ExitStack, settings: dict[str, Any]) -> None:
-        def changed_settings(*arguments: Any) -> Settings:
-            return msgspec.structs.replace(settings_of(*arguments), **settings)
-
         def observed_app(services: Any) -> web.Application:
             app = build_app(services)
             self.observe(app, int(services.settings.data.name.removeprefix("node")) - 1)
             return app
 
-        stack.enter_context(patch.object(simulated_cluster, "settings_of", changed_settings))
+        stack.enter_context(patch.dict(simulated_cluster.NODE_SETTINGS, settings))
         stack.enter_context(patch("cluster.api_server.build_app", observed_app))
         stack.enter_context(self._observing_streams())
         for fast_path in ("take", "wait"):  # They would bypass the middleware.
@@ -324,7 +320,7 @@ class ObservedCluster(Observer):
         return self.world.cluster.urls
 
     @property
-    def leader(self) -> SimulatedNode:
+    def leader(self) -> SimulatedNode[Any]:
         leader = self.world.cluster.leader()
         assert leader is not None
         return leader
@@ -341,10 +337,10 @@ class ObservedCluster(Observer):
 
     def kill(self, index: int) -> None:
         """Kills a node. It stays down until `restart`."""
-        self.world.cluster.nodes.pop(index).kill()
+        self.world.cluster.members[index].crash()
 
     def restart(self, index: int) -> None:
-        self.world.cluster.start_node(index)
+        self.world.cluster.members[index].boot()
 
     def stall_commits(self, seconds: float) -> None:
         cluster = self.world.cluster

@@ -1,10 +1,10 @@
 """Splits of cells under faults, in virtual time: `python -m chaos.sim --world splits`.
 
 The nodes are the real `Node`, with Raft, journal, snapshots, history and API. Workers, clients and
-the command `quorate cells split` are real too. They run on the event loop and the in-memory network
-of `quorate.testing.simulated`, which has no TLS.
+the command `quorate cells split` are real too. They run on the simulated cluster of
+`quorate.testing.simulation`, whose network has no TLS.
 
-* `machines` starts, crashes and partitions nodes.
+* `raft_storage` gives the nodes real Raft and real files.
 * `tenants` has each tenant's load, and checks what became of it.
 * `world` plans the faults, plays the operator, and checks who owns each tenant.
 """

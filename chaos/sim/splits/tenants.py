@@ -71,7 +71,9 @@ class Tenant:
         """Leave finished, pending and running jobs, a sleeping function, a lock and a schedule in
         the cell. Then keep submitting."""
         make = self.worker.context.copy().run
-        self.worker.spawn(make(SimulatedWorker, self.app, self.worker, self.world.turns, 8).run())
+        self.worker.spawn(
+            make(SimulatedWorker, self.app, self.worker, self.world.cluster.turns, 8).run()
+        )
         client = self.client
         await self._submit("finished")
         await client.handle(self.acknowledged["finished"]).result()

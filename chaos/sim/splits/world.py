@@ -12,23 +12,16 @@ acknowledged job has its result.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import gc
-import tempfile
 from argparse import Namespace
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from importlib.util import find_spec
-from pathlib import Path
 from random import Random
-from typing import Any
 
-from aiohttp import web_app
-
-from chaos.sim.chronicle import Chronicle, live_through
-from chaos.sim.splits.machines import Machine, patch_nodes
+from chaos.sim.chronicle import Chronicle, live_through, shut_down, simulated_cluster
+from chaos.sim.splits.raft_storage import RaftNode, RaftStorage, patch_nodes
 from chaos.sim.splits.tenants import PATIENCE_S, Tenant
 from cluster.cells.node_integration import departed_tenants
 from cluster.machine import cells as tables
@@ -38,14 +31,12 @@ from cluster.machine.cells import HOME
 from cluster.machine.effects import Effects
 from cluster.machine.splits import splits
 from cluster.raft_state import RaftState
-from cluster.settings import Settings
 from quorate import Client
 from quorate.cli.cluster.cells import run_split
 from quorate.errors import Conflict, NotFound
 from quorate.testing.simulation import patch_running_loop
-from quorate.testing.simulation.deterministic_threads import SteppedThreads, ThreadScheduler
+from quorate.testing.simulation.cluster import Cluster
 from quorate.testing.simulation.global_patches import simulated_environment
-from quorate.testing.simulation.node import WorldClock
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 from quorate.testing.simulation.process_task_tracking import PROCESS, Process
 
@@ -53,7 +44,6 @@ START_MS = 1_800_000_000_000
 ADMIN = "qrt_0_" + "a" * 64
 MOVED, STAYING, NEW = "red", "blue", "c3"
 ENCRYPTION_KEYS = f"{'ab' * 32}\n{MOVED}={'cd' * 32}\n{STAYING}={'ef' * 32}\n"
-MEMORY_FOLDER = Path("/dev/shm")
 
 # A step is reached when the first node gets there. `writing` is one of the moments at which a new
 # node syncs a folder, between its handover and its start as a member of the new cell.
@@ -88,29 +78,25 @@ class World(Chronicle):
     loop: SimulatedLoop
 
     def __init__(
-        self, loop: SimulatedLoop, seed: int, folder: Path, echo: bool, fast_paths: bool
+        self, cluster: Cluster[RaftStorage], seed: int, echo: bool, fast_paths: bool
     ) -> None:
-        super().__init__(loop, echo)
+        super().__init__(cluster.loop, echo)
+        self.cluster, folder = cluster, cluster.folder
         self._fast_paths = fast_paths
         rng = self.rng = Random(seed)
-        self.clock, self.turns = WorldClock(loop, START_MS), ThreadScheduler(loop)
-        self._folder = folder
         for name, text in (("admin.key", ADMIN), ("encryption.key", ENCRYPTION_KEYS)):
             (folder / name).touch(0o600)
             (folder / name).write_text(text)
-        self._outside = Process("world").context  # Faults must outlive the node that causes them.
-        self._outside.run(PROCESS.set, None)
         self._wire = Random(rng.random())
         self._latency_s = rng.choice((0.0005, 0.003, 0.02))
         # With a short log, learners get a snapshot and must fetch the history.
         short = {"snapshot_journal_bytes": 4_000, "trailing_entries": 5}
         self.log_sizes = rng.choice(({}, short))
-        self.machines: list[Machine] = []
         self.source_name = rng.choice((HOME, HOME, "c2"))
         self.source = self._cell("old", rng.choice((1, 3, 3, 3)))
         self.home = self.source if self.source_name == HOME else self._cell("home", 1)
         self.new = self._cell("new", rng.choice((1, 3)), joins=self.source)
-        self.home_urls = [machine.url for machine in self.home]
+        self.home_urls = [node.url for node in self.home]
         self.tenants: list[Tenant] = []
         self._operator, self._command = Process("operator"), Process("command")
         self._plan = [(rng.choice(STEPS), rng.choice(FAULTS)) for _ in range(rng.randint(1, 4))]
@@ -119,48 +105,33 @@ class World(Chronicle):
         self._syncs_left = rng.randint(1, SYNCS_MAX)
         self._reached: set[str] = set()
         self._faults_open = 0
-        self._cuts: list[set[str]] = []  # Each set of processes is cut off from all others.
-        self._founding: set[Machine] = set()
+        self._founding: set[RaftNode] = set()
         self._digests: dict[tuple[str, int], int] = {}  # by cluster id and log index
         self._newest: dict[str, int] = {}  # The last index that a node of each cluster has applied.
         self._owners: dict[str, set[str]] = {MOVED: set(), STAYING: set()}
         self._ended: dict[object, tuple[str, int]] = {}
         self.struck: list[tuple[str, str]] = []
         self.outcome = "unfinished"
-        loop.threads = SteppedThreads(self.turns)
-        loop.clock.is_steady = lambda: False  # Real Raft nodes are never idle, so skip no time.
-        loop.clock.on_stuck = self.fail
-        loop.network.is_cut = self._is_cut
+        cluster.trace, self.loop.network.latency_s = self.trace, self.latency_s
 
-    def _cell(self, name: str, size: int, joins: Iterable[Machine] = ()) -> list[Machine]:
-        hosts = [f"127.0.1.{len(self.machines) + number}" for number in range(1, size + 1)]
-        sources = tuple(machine.settings.advertise for machine in joins)
-        for number, host in enumerate(hosts, 1):
-            settings = Settings(
-                http=f"{host}:8001",
-                listen=f"{host}:7001",
-                peers=sources or tuple(f"{each}:7001" for each in hosts if each != host),
-                join=bool(sources),
-                data=self._folder / f"{name}{number}",
-                cluster_secret="the same in every cell",
-                access_key_file=self._folder / "admin.key",
-                encryption_key_file=self._folder / "encryption.key" if _can_encrypt() else None,
-                feature_level_delay_seconds=0.0,
-                fast_paths=self._fast_paths,
-            )
-            self.machines.append(Machine(self, f"{name}{number}", settings))
-        return self.machines[-size:]
+    def _cell(self, name: str, size: int, joins: Sequence[RaftNode] = ()) -> list[RaftNode]:
+        folder = self.cluster.folder
+        return self.cluster.add_nodes(
+            name,
+            size,
+            partial(RaftStorage, self),
+            joins,
+            cluster_secret="the same in every cell",
+            access_key_file=folder / "admin.key",
+            encryption_key_file=folder / "encryption.key" if _can_encrypt() else None,
+            feature_level_delay_seconds=0.0,
+            fast_paths=self._fast_paths,
+        )
 
     # -- what the parts ask ----------------------------------------------------------------------
 
     def latency_s(self) -> float:
         return self._wire.uniform(0.1, 1.0) * self._latency_s
-
-    def soon(self, call: Callable[..., object], *arguments: Any) -> None:
-        self.loop.call_soon(call, *arguments, context=self._outside.copy())
-
-    def later(self, seconds: float, call: Callable[..., object], *arguments: Any) -> None:
-        self._outside.copy().run(self.loop.call_later, seconds, call, *arguments)
 
     async def until(self, what: str, condition: Callable[[], object]) -> None:
         give_up_s = self.loop.time() + PATIENCE_S
@@ -169,36 +140,26 @@ class World(Chronicle):
             await asyncio.sleep(0.05)
 
     def trace(self, event: str) -> None:
-        super().trace(event.replace(str(self._folder), ""))
+        super().trace(event.replace(str(self.cluster.folder), ""))
 
     def fail(self, reason: str) -> None:
         process = PROCESS.get()
         if process is None or not process.is_dead:  # Nobody sees what a crashed node still does.
-            self._outside.copy().run(super().fail, reason)
+            self.cluster.outside(super().fail, reason)
 
-    def node_exits(self, machine: Machine, reason: str) -> None:
+    def node_exits(self, node: RaftNode, reason: str) -> None:
         """Only the new nodes of a cancelled split may exit."""
         is_cancelled = self._cancelling is not None and "handed over" not in self._reached
-        if machine in self.new and is_cancelled and "was removed from the cluster" in reason:
-            machine.crash()
+        if node in self.new and is_cancelled and "was removed from the cluster" in reason:
+            node.crash(deferred=True)
         else:
-            self.fail(f"{machine.name} exits: {reason}")
-
-    def _is_cut(self, one: Process | None, other: Process | None) -> bool:
-        if not self._cuts or one is None or other is None:
-            return False
-        return any((one.name in cut) != (other.name in cut) for cut in self._cuts)
-
-    @staticmethod
-    def leader(cell: Iterable[Machine]) -> Machine | None:
-        leaders = [(each.node.raft.epoch, each.name, each) for each in cell if _leads(each)]
-        return max(leaders)[2] if leaders else None
+            self.fail(f"{node.name} exits: {reason}")
 
     # -- checks after every log entry ------------------------------------------------------------
 
-    def watch(self, machine: Machine, raft: RaftState) -> None:
+    def watch(self, node: RaftNode, raft: RaftState) -> None:
         raft.on_effects(partial(self._on_effects, raft), "jobs_assigned", "jobs_finished")
-        raft.on_entry(partial(self._on_entry, machine, raft))
+        raft.on_entry(partial(self._on_entry, node, raft))
 
     def _on_effects(self, raft: RaftState, effects: Effects, index: int) -> None:
         state, entry = raft.state, (raft.consensus.cluster_id, index)
@@ -216,22 +177,22 @@ class World(Chronicle):
                     self.fail(f"{key} has ended twice: at {self._ended[key]} and at {entry}")
 
     def _on_entry(
-        self, machine: Machine, raft: RaftState, index: int, digest: int, entry: bytes
+        self, node: RaftNode, raft: RaftState, index: int, digest: int, entry: bytes
     ) -> None:
         state, cluster_id = raft.state, raft.consensus.cluster_id
-        if machine.process is None or machine.process.is_dead:
+        if not node.alive:
             return
         # At the handover, only the nodes that stay remove the tenant.
         side = NEW if raft.split_off_at else cluster_id
         if self._digests.setdefault((side, index), digest) != digest:
-            self.fail(f"{machine.name} differs from another replica at entry {index}")
+            self.fail(f"{node.name} differs from another replica at entry {index}")
         own = tables.own_cell(state)
         if raft.split_off_at:
-            self._founding.add(machine)
+            self._founding.add(node)
         if index <= self._newest.get(cluster_id, 0):
             return
         self._newest[cluster_id] = index
-        self.trace(f"{own} is at entry {index} on {machine.name}, digest {digest:08x}")
+        self.trace(f"{own} is at entry {index} on {node.name}, digest {digest:08x}")
         for tenant, owners in self._owners.items():
             owners.discard(cluster_id)
             if tenant in state.tables.keys.tenants and tables.cell_of(state, tenant) == own:
@@ -240,11 +201,11 @@ class World(Chronicle):
                 self.fail(f"two cells own {tenant} after entry {index} of {own}")
         if not raft.split_off_at and (departed := at_once(departed_tenants(state))):
             self.fail(f"{own} has kept data of {departed}")
-        self._note_steps(machine, raft)
+        self._note_steps(node, raft)
 
     # -- faults ----------------------------------------------------------------------------------
 
-    def _note_steps(self, machine: Machine, raft: RaftState) -> None:
+    def _note_steps(self, node: RaftNode, raft: RaftState) -> None:
         state, row = raft.state, splits(raft.state).current
         cell = tables.cells(state).find(NEW)
         if row is not None:
@@ -252,50 +213,50 @@ class World(Chronicle):
         if cell is not None and cell.urls:
             self._reach("registered")
         if row is not None and row.stage == "founding":
-            self._reach("handed over", machine)
+            self._reach("handed over", node)
         if tables.own_cell(state) == NEW:
-            self._reach("founded", machine)
-        elif row is None and machine in self.source and "begun" in self._reached:
+            self._reach("founded", node)
+        elif row is None and node in self.source and "begun" in self._reached:
             self._reach("ended")
 
     async def _watch_members(self) -> None:
         """Changes of members are not entries of the state machine, so they are polled."""
         most = 0
         while "learner removed" not in self._reached:
-            if (leader := self.leader(self.source)) and leader.node:
-                learners = len(leader.node.raft.consensus.members().ids) - len(self.source)
+            if leader := self.cluster.leader(self.source):
+                learners = len(leader.raft.consensus.members().ids) - len(self.source)
                 if learners != most:
                     self._reach("learner added" if learners > most else "learner removed")
                 most = max(most, learners)
             await asyncio.sleep(0.005)
 
     def folder_synced(self, process: Process | None) -> None:
-        for machine in self.new:
-            if machine.process is process and machine in self._founding:
+        for node in self.new:
+            if node in self._founding and node.process is process:
                 self._syncs_left -= 1
                 if not self._syncs_left:
-                    self._reach("writing", machine)
+                    self._reach("writing", node)
 
-    def _reach(self, step: str, machine: Machine | None = None) -> None:
+    def _reach(self, step: str, node: RaftNode | None = None) -> None:
         if step in self._reached:
             return
         self._reached.add(step)
         self.trace(f"step: {step}")
-        learner = machine if machine in self.new else None
+        learner = node if node in self.new else None
         for fault in [fault for at, fault in self._plan if at == step]:
             self._faults_open += 1
             if delay_s := self.rng.uniform(0, self.rng.choice(DELAYS_S)):
-                self.later(delay_s, self._strike, step, fault, learner)
+                self.cluster.later(delay_s, self._strike, step, fault, learner)
             else:
-                self._outside.copy().run(self._strike, step, fault, learner)
+                self.cluster.outside(self._strike, step, fault, learner)
         if step == self._cancel_step:
             self._cancelling = self._operator.spawn(self._cancel())
 
-    def _strike(self, step: str, fault: str, learner: Machine | None) -> None:
+    def _strike(self, step: str, fault: str, learner: RaftNode | None) -> None:
         action, target = fault.split()
         rng, length_s = self.rng, self.rng.uniform(0.01, self.rng.choice(LENGTHS_S))
         victims = {
-            "leader": [self.leader(self.source) or rng.choice(self.source)],
+            "leader": [self.cluster.leader(self.source) or rng.choice(self.source)],
             "source": self.source,
             "learner": [learner or rng.choice(self.new)],
             "learners": self.new,
@@ -307,25 +268,25 @@ class World(Chronicle):
             return
         self.trace(f"fault: {fault} for {length_s:.3f} s")
         self.struck.append((step, fault))
-        cut = {machine.name for machine in victims}
+        cut = {node.name for node in victims}
         if action == "cut":
             # Sometimes the workers and clients are on the small side of the partition.
             users = [each.name for t in self.tenants for each in (t.process, t.worker)]
             cut.update(users if rng.random() < 0.3 else ())
-            self._cuts.append(cut)
+            self.loop.network.partitions.append(cut)
         elif target == "command":
-            self.soon(self._command.kill)
-        for machine in victims if action == "crash" else ():
-            machine.crash()
+            self.cluster.soon(self._command.kill)
+        for node in victims if action == "crash" else ():
+            node.crash(deferred=True)
 
         def end() -> None:
             self._faults_open -= 1
             if action == "cut":
-                self._cuts.remove(cut)
-            for machine in victims:
-                machine.start()
+                self.loop.network.partitions.remove(cut)
+            for node in victims:
+                node.boot()
 
-        self.later(length_s, end)
+        self.cluster.later(length_s, end)
 
     # -- the operator ----------------------------------------------------------------------------
 
@@ -333,8 +294,8 @@ class World(Chronicle):
         return Client(urls or self.home_urls, key=ADMIN, retry_seconds=PATIENCE_S)
 
     async def _set_up(self) -> None:
-        for machine in dict.fromkeys((*self.home, *self.source)):
-            machine.start()
+        for node in dict.fromkeys((*self.home, *self.source)):
+            node.boot()
         for cell in (self.home, self.source):
             await self.until("the first key", partial(self._has_keys, cell))
         async with self._admin() as admin:
@@ -349,11 +310,11 @@ class World(Chronicle):
                 self.tenants.append(Tenant(self, name, key))
         await asyncio.gather(*(each.process.spawn(each.begin()) for each in self.tenants))
 
-    def _has_keys(self, cell: list[Machine]) -> bool:
-        return all(each.node and each.node.raft.state.tables.keys for each in cell)
+    def _has_keys(self, cell: list[RaftNode]) -> bool:
+        return all(each.storage.is_serving() and each.raft.state.tables.keys for each in cell)
 
     async def _command_line(self) -> None:
-        members = ",".join(machine.settings.advertise for machine in self.new)
+        members = ",".join(node.id for node in self.new)
         args = Namespace(
             name=self.source_name, into=NEW, tenants=MOVED, members=members, cancel=False,
             timeout=PATIENCE_S, json=True,
@@ -396,8 +357,8 @@ class World(Chronicle):
         await self._set_up()
         await asyncio.sleep(self.rng.uniform(0, 1))
         watching = asyncio.create_task(self._watch_members())
-        for machine in self.new:
-            self.later(self.rng.choice((0.0, 0.0, 0.5)), machine.start)
+        for node in self.new:
+            self.cluster.later(self.rng.choice((0.0, 0.0, 0.5)), node.boot)
         await self._split()
         await self.until("the end of the split", lambda: "ended" in self._reached)
         watching.cancel()
@@ -414,36 +375,28 @@ class World(Chronicle):
         cells = {HOME: self.home, self.source_name: self.source}
         cells |= {NEW: self.new} if is_done else {}
         placed = {MOVED: NEW if is_done else self.source_name, STAYING: self.source_name}
-        for name, machines in cells.items():
-            for machine in machines:
-                agrees = partial(_agrees, machine, name, cells, placed)
-                await self.until(f"{machine.name} to have the final members and directory", agrees)
+        for name, nodes in cells.items():
+            for node in nodes:
+                agrees = partial(_agrees, node, name, cells, placed)
+                await self.until(f"{node.name} to have the final members and directory", agrees)
         owners = {tenant: len(each) for tenant, each in self._owners.items()}
         assert set(owners.values()) == {1}, f"the tenants have these numbers of owners: {owners}"
-        for machine in dict.fromkeys(each for machines in cells.values() for each in machines):
-            node = machine.node
-            assert node is not None and machine.process is not None
+        for node in dict.fromkeys(each for nodes in cells.values() for each in nodes):
+            assert node.storage.is_serving() and node.storage.history is not None
             await node.raft.between_entries()
             invariants.check(node.raft.state)
-            machine.process.context.copy().run(node.history.maintain)
+            node.process.context.copy().run(node.storage.history.maintain)
         await asyncio.gather(*(each.process.spawn(each.check_jobs()) for each in self.tenants))
-        for name, machines in cells.items():
-            async with Client(machines[0].url, key=f"{ADMIN}@{name}") as admin:
+        for name, nodes in cells.items():
+            async with Client(nodes[0].url, key=f"{ADMIN}@{name}") as admin:
                 found = await admin.jobs.list(status="completed", limit=500)
             listed = {job.queue.partition(".")[0] for job in found.items}
             expected = {tenant for tenant, cell in placed.items() if cell == name}
             assert listed == expected, f"{name} lists finished jobs of {sorted(listed)}"
 
-    async def stop(self) -> None:
-        for tenant in self.tenants:
-            tenant.process.kill()
-            tenant.worker.kill()
-        for each in (self._operator, self._command):
-            each.kill()
-        for machine in self.machines:
-            machine.stop()
-        for handle in self.loop.handles():
-            handle.cancel()
+    def stop(self) -> None:
+        users = [each for tenant in self.tenants for each in (tenant.process, tenant.worker)]
+        shut_down(self.cluster, *users, self._operator, self._command)
 
     def report(self) -> Report:
         acknowledged = sum(len(tenant.acknowledged) for tenant in self.tenants)
@@ -455,19 +408,15 @@ def _can_encrypt() -> bool:
     return find_spec("cryptography") is not None
 
 
-def _leads(machine: Machine) -> bool:
-    return machine.node is not None and machine.node.raft.is_leader
-
-
 def _agrees(
-    machine: Machine, name: str, cells: dict[str, list[Machine]], placed: dict[str, str]
+    node: RaftNode, name: str, cells: dict[str, list[RaftNode]], placed: dict[str, str]
 ) -> bool:
     """Whether a node of the cell `name` has the members and the directory that it should have."""
-    if machine.node is None:
+    if not node.storage.is_serving():
         return False
-    raft = machine.node.raft
+    raft = node.raft
     state, members = raft.state, raft.consensus.members()
-    ids = {each.settings.advertise for each in cells[name]}
+    ids = {each.id for each in cells[name]}
     registered = {row.name: {*row.urls} for row in tables.cells(state).active()}
     return (
         tables.own_cell(state) == name
@@ -480,27 +429,8 @@ def _agrees(
 
 def run_seed(seed: int, echo: bool = False, fast_paths: bool = True) -> Report:
     """Run one split. The report lists what went wrong, so an empty list is good."""
-    report = _run(seed, echo, fast_paths)
-    web_app._cached_build_middleware.cache_clear()  # It would keep the nodes in memory.
-    gc.collect()
-    return report
-
-
-def _run(seed: int, echo: bool, fast_paths: bool) -> Report:
-    with ExitStack() as stack:
-        parent = MEMORY_FOLDER if MEMORY_FOLDER.is_dir() else None
-        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-sim-", dir=parent))
-        loop = patch_running_loop.begin(
-            stack.enter_context(contextlib.closing(asyncio.SelectorEventLoop()))
-        )
-        stack.callback(patch_running_loop.end, loop)
-        world = World(loop, seed, Path(folder), echo, fast_paths)
-        stack.callback(loop.threads.close)
-        stack.callback(world.turns.close)
-        stack.enter_context(simulated_environment(world.clock, world.turns, seed))
+    with simulated_cluster(START_MS, patch_running_loop.BEGIN_S) as cluster, ExitStack() as stack:
+        world = World(cluster, seed, echo, fast_paths)
+        stack.enter_context(simulated_environment(cluster.clock, cluster.turns, seed))
         patch_nodes(stack, world)
-
-        def close() -> None:
-            loop.run_until_complete(world.stop())
-
-        return live_through(world, world.run(), world.report, close, ("quorate", "aiohttp"))
+        return live_through(world, world.run(), world.report, world.stop, ("quorate", "aiohttp"))

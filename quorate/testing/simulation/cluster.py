@@ -1,18 +1,21 @@
-"""Starts, kills, partitions and restarts the nodes and workers of a simulation."""
+"""The simulated cluster, on which every simulation of whole nodes runs its workload."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from contextvars import Context
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic
+
+from cluster.settings import Settings
 
 from .deterministic_threads import SteppedThreads, ThreadScheduler
-from .node import Disk, MemoryHistory, SimulatedNode, WorldClock, settings_of
+from .node import LazyStorage, MemoryHistory, S, SimulatedNode
+from .node_clock import WorldClock
 from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, Process
 from .skip_replication_without_faults import FastCommitLedger
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
     from ...application.app import Scheduler
 
+NODE_SETTINGS: dict[str, Any] = {"loop_stall_warn_ms": 0, "drain_seconds": 0.0}
 NODE_AWAY_S = (1.0, 30.0)
 WORKER_AWAY_S = (0.1, 10.0)
 # No time is skipped for this long after a crash, so that refused requests are retried.
@@ -55,8 +59,93 @@ class Quorum:
         )
 
 
-class Cluster:
-    """The nodes and workers of a simulation."""
+class Cluster(Generic[S]):
+    """Real nodes on one simulated loop, clock and network. `S` is the type of their storage.
+
+    A workload adds nodes, and boots and crashes them. It partitions them through `loop.network`.
+    """
+
+    def __init__(self, loop: SimulatedLoop, clock: WorldClock, folder: Path) -> None:
+        self.loop, self.clock, self.folder = loop, clock, folder
+        self.members: list[SimulatedNode[S]] = []  # All nodes, whether they are running or not.
+        self.trace: Callable[[str], None] = lambda event: None
+        # Called when a node has new parts, before it applies an entry.
+        self.on_built: Callable[[SimulatedNode[S]], None] = lambda node: None
+        self.turns = ThreadScheduler(loop)
+        loop.threads = SteppedThreads(self.turns)
+        loop.clock.is_steady = lambda: False  # By default, no idle time is skipped.
+        self.resources = ExitStack()  # Closed with the cluster.
+        self.resources.callback(loop.threads.close)
+        self.resources.callback(self.turns.close)
+        self._outside = Process("").context
+        self._outside.run(PROCESS.set, None)
+        self._outside.run(SEES_SKIPPED_TIME.set, True)
+        self._is_stopped = False
+
+    def add_nodes(
+        self,
+        name: str,
+        count: int,
+        storage: Callable[[], S],
+        joins: Sequence[SimulatedNode[S]] = (),
+        **settings: Any,
+    ) -> list[SimulatedNode[S]]:
+        """Adds nodes that form a Raft group, or join that of `joins`. They are not started."""
+        hosts = [f"127.0.1.{len(self.members) + number}" for number in range(1, count + 1)]
+        for number, host in enumerate(hosts, 1):
+            others = tuple(f"{each}:7001" for each in hosts if each != host)
+            own = Settings(
+                http=f"{host}:8001",
+                listen=f"{host}:7001",
+                peers=tuple(node.id for node in joins) or others,
+                join=bool(joins),
+                data=self.folder / f"{name}{number}",
+                **settings,
+            )
+            self.members.append(SimulatedNode(self, f"{name}{number}", own, storage()))
+        return self.members[-count:]
+
+    def leader(self, group: Sequence[SimulatedNode[S]] = ()) -> SimulatedNode[S] | None:
+        """Returns the newest leader in a group or among all nodes, or None if none is ready."""
+        found = None
+        for node in group or self.members:
+            leads = node.alive and node.storage.is_leader()
+            if leads and (found is None or node.raft.epoch > found.raft.epoch):
+                found = node
+        return found
+
+    def outside(self, call: Callable[..., object], *arguments: Any) -> None:
+        """Runs a call outside all processes, so that what it starts outlives the caller."""
+        self._outside.copy().run(call, *arguments)
+
+    def soon(self, call: Callable[..., object], *arguments: Any) -> None:
+        """Schedules a call outside all processes, for the next iteration of the loop."""
+        self.outside(self.loop.call_soon, self._unless_stopped, call, *arguments)
+
+    def later(self, seconds: float, call: Callable[..., object], *arguments: Any) -> None:
+        """Schedules a call outside all processes, on the clock that includes skipped time."""
+        self.outside(self.loop.call_later, seconds, self._unless_stopped, call, *arguments)
+
+    def _unless_stopped(self, call: Callable[..., object], *arguments: Any) -> None:
+        if not self._is_stopped:
+            call(*arguments)
+
+    def stop(self) -> None:
+        """Kills all nodes, and prevents restarts."""
+        self._is_stopped = True
+        with ExitStack() as stack:
+            for node in self.members:
+                stack.callback(node.discard)
+
+    def close(self) -> None:
+        """Stops the cluster, and closes its threads and files."""
+        with self.resources:
+            self.stop()
+
+
+class AppCluster(Cluster[LazyStorage]):
+    """The workload of `simulated`. It runs an application's workers, replaces killed processes and
+    skips idle time."""
 
     def __init__(
         self,
@@ -69,59 +158,37 @@ class Cluster:
         tell: Callable[[str], None],
         observe: Callable[[Effects], None],
     ) -> None:
+        super().__init__(loop, clock, folder)
         self.app = app
-        self.loop = loop
         self.rng = rng
-        self.turns = ThreadScheduler(loop)
-        loop.threads = SteppedThreads(self.turns)
-        self._clock = clock
-        self._record = tell
+        self.trace, self.on_built = tell, self._watch
         self._observe = observe
-        self._nodes_count, self._workers_count, self._slots = counts
-        self.ledger = FastCommitLedger(Quorum(loop), rng, self._nodes_count, loop.clock)
-        self._settings = [
-            settings_of(number, self._nodes_count, folder)
-            for number in range(1, self._nodes_count + 1)
-        ]
-        self._histories: list[MemoryHistory] = []
-        self._disks = [Disk(self._histories) for _ in self._settings]
-        self.nodes: dict[int, SimulatedNode] = {}  # The nodes that are running.
+        nodes, self._workers_count, self._slots = counts
+        self.ledger = FastCommitLedger(Quorum(loop), rng, nodes, loop.clock)
+        storage = partial(LazyStorage, self.ledger, list[MemoryHistory]())
+        self.add_nodes("node", nodes, storage, **NODE_SETTINGS)
         self.workers: dict[int, SimulatedWorker] = {}
         self._front = 0  # The newest log entry that any node has applied.
         # When the log last changed, and when the term or the set of processes did.
         self._changed_s = self._disturbed_s = 0.0
         self._entries = 0
         self._topology = (0, 0, 0, 0)
-        self._is_stopped = False
         loop.clock.next_s = self._next_s
         loop.clock.is_steady = self._is_steady
         loop.clock.on_leap.append(self._on_time_leap)
-        loop.network.is_cut = self._is_cut
 
     @property
     def urls(self) -> list[str]:
-        return [f"http://{settings.http}" for settings in self._settings]
+        return [node.url for node in self.members]
 
     # -- nodes -----------------------------------------------------------------------------------
 
-    def start_node(self, place: int) -> None:
-        if place in self.nodes:
-            return
-        settings = self._settings[place]
-        settings.data.mkdir(parents=True, exist_ok=True)
-        process = Process(f"node{place + 1}")
+    @property
+    def nodes(self) -> dict[int, SimulatedNode[LazyStorage]]:
+        """The nodes that are running, by their index."""
+        return {place: node for place, node in enumerate(self.members) if node.alive}
 
-        def make() -> SimulatedNode:
-            node = SimulatedNode(settings, self._clock, self.ledger, self._disks[place], process)
-            self.nodes[place] = node
-            return node
-
-        node = process.context.copy().run(make)
-        process.spawn(self._run_node(node))
-        self._record(f"{process.name} starts")
-
-    async def _run_node(self, node: SimulatedNode) -> None:
-        await node.start()
+    def _watch(self, node: SimulatedNode[LazyStorage]) -> None:
         node.raft.on_effects(self._on_entry, "jobs_assigned", "jobs_finished")
 
     def _on_entry(self, effects: Effects, index: int) -> None:
@@ -129,21 +196,10 @@ class Cluster:
             self._front = index
             self._observe(effects)
 
-    def leader(self) -> SimulatedNode | None:
-        """Returns the current leader, or None if no leader is ready."""
-        for node in self.nodes.values():
-            consensus = getattr(node, "consensus", None)
-            if consensus is not None and self.ledger.leader is consensus and node.raft.is_leader:
-                return node
-        return None
-
-    def kill_node(self, node: SimulatedNode) -> None:
-        place = next(place for place, each in self.nodes.items() if each is node)
-        del self.nodes[place]
-        self._record(f"{node.process.name} is killed")
+    def kill_node(self, node: SimulatedNode[LazyStorage]) -> None:
         self.ledger.record_fault()
-        node.kill()
-        self.later(self.rng.uniform(*NODE_AWAY_S), self.start_node, place)
+        node.crash()
+        self.later(self.rng.uniform(*NODE_AWAY_S), node.boot)
 
     # -- workers ---------------------------------------------------------------------------------
 
@@ -155,23 +211,21 @@ class Cluster:
 
         worker = self.workers[place] = process.context.copy().run(make)
         process.spawn(worker.run())
-        self._record(f"{process.name} starts")
+        self.trace(f"{process.name} starts")
 
     def kill_worker(self, worker: SimulatedWorker) -> None:
         place = next(place for place, each in self.workers.items() if each is worker)
         del self.workers[place]
         running = worker._runner.running.values() if worker._runner is not None else ()
         jobs = ", ".join(f"{run.kind.name} {run.key[0]}" for run in running)
-        self._record(
-            f"{worker.process.name} is killed" + (f" while it runs {jobs}" if jobs else "")
-        )
+        self.trace(f"{worker.process.name} is killed" + (f" while it runs {jobs}" if jobs else ""))
         self.ledger.record_fault()
         worker.process.kill()
         self.later(self.rng.uniform(*WORKER_AWAY_S), self.start_worker, place)
 
     def start(self) -> None:
-        for place in range(self._nodes_count):
-            self.start_node(place)
+        for node in self.members:
+            node.boot()
         for place in range(self._workers_count):
             self.start_worker(place)
 
@@ -180,49 +234,19 @@ class Cluster:
             worker.registered.is_set() for worker in self.workers.values()
         )
 
-    def later(self, seconds: float, call: Callable[..., object], *arguments: Any) -> None:
-        """Schedules a call on the test's clock, which includes skipped time."""
-        variables = Process("").context
-        variables.run(PROCESS.set, None)
-        variables.run(SEES_SKIPPED_TIME.set, True)
-        variables.run(self.loop.call_later, seconds, self._unless_stopped, call, *arguments)
-
-    def _unless_stopped(self, call: Callable[..., object], *arguments: Any) -> None:
-        if not self._is_stopped:
-            call(*arguments)
-
     def stop(self) -> None:
         """Kills all processes, and prevents restarts."""
         if self._is_stopped:
             return
-        self._is_stopped = True
         self.loop.clock.next_s = lambda: NEVER
         self.loop.clock.is_steady = lambda: True
         self.loop.clock.on_leap.remove(self._on_time_leap)
         with ExitStack() as stack:
-            processes = [worker.process for worker in self.workers.values()]
-            for process in (*processes, *(node.process for node in self.nodes.values())):
-                stack.callback(process.kill)
-
-    def close(self) -> None:
-        """Stops the cluster, and closes its threads and files."""
-        with ExitStack() as stack:
-            stack.callback(self.loop.threads.close)
-            stack.callback(self.turns.close)
-            stack.callback(self.stop)
-            for history in self._histories:
-                stack.callback(history._writer_store.close)
+            for worker in self.workers.values():
+                stack.callback(worker.process.kill)
+            super().stop()
 
     # -- time ------------------------------------------------------------------------------------
-
-    def _is_cut(self, one: Process | None, other: Process | None) -> bool:
-        """Returns whether a partition separates two processes. The test itself reaches all
-        nodes."""
-        cut = self.ledger.isolated
-        if not cut or one is None or other is None or one is other:
-            return False
-        names = {node.process: node.settings.advertise for node in self.nodes.values()}
-        return names.get(one) in cut or names.get(other) in cut
 
     def _next_s(self) -> float:
         ahead_s = NEVER
@@ -252,9 +276,9 @@ class Cluster:
         if now_s - self._disturbed_s < AFTER_FAULT_S:
             return False
         leader = self.leader()
-        if leader is None or leader.consensus.tail or ledger._election is not None:
+        if leader is None or leader.storage.consensus.tail or ledger._election is not None:
             return False
-        if leader.consensus.applied_index < len(ledger.entries):
+        if leader.storage.consensus.applied_index < len(ledger.entries):
             return False
         if now_s - self._changed_s < RETRY_S and any(leader.ready_queues.lanes()):
             return False

@@ -29,7 +29,7 @@ from .patched_time import virtual_time
 from .threading_patches import stepped_threads
 
 if TYPE_CHECKING:
-    from .node import WorldClock
+    from .node_clock import WorldClock
 
 ELSEWHERE = (
     "a simulation has no node at {}. Only the Scheduler that was passed to simulated() "

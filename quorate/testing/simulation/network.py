@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from .patch_running_loop import SimulatedLoop
 
 PORTS_FROM = 40_000
+RETRANSMIT_S = 0.2
 UNANSWERED_S = 65.0  # Every request of a client or a worker has timed out by then.
 HOSTS = {"localhost": "127.0.0.1", "": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::1": "127.0.0.1"}
 
@@ -47,7 +48,17 @@ class Network:
         self._next_port = PORTS_FROM
         # Clients whose request a partition has blocked, and when that request has timed out.
         self._unanswered: dict[Line, float] = {}
-        self.is_cut: Callable[[Process | None, Process | None], bool] = lambda one, other: False
+        # Each partition cuts the processes with these names off from all others.
+        self.partitions: list[set[str]] = []
+        # Draws the delay of data, which is then also retransmitted until a partition has ended.
+        # Without it, connections set no timers, so they never keep idle time from being skipped.
+        self.latency_s: Callable[[], float] | None = None
+
+    def is_cut(self, one: Process | None, other: Process | None) -> bool:
+        """Returns whether a partition separates two processes. The test itself reaches all."""
+        if not self.partitions or one is None or other is None:
+            return False
+        return any((one.name in side) != (other.name in side) for side in self.partitions)
 
     def find(self, host: Any, port: Any) -> list[Any]:
         """Resolves an address like `getaddrinfo`."""
@@ -168,7 +179,7 @@ class Socket:
 
 
 class Line(asyncio.Transport):
-    """One end of a connection. The other end reads written data in the next loop iteration."""
+    """One end of a connection. The other end reads written data after the network's latency."""
 
     other: Line
     is_caller = False  # True for the end that opened the connection.
@@ -199,7 +210,11 @@ class Line(asyncio.Transport):
     def _plan(self) -> None:
         if not self._is_due and not self._is_held and not self._is_lost:
             self._is_due = True
-            self._loop.call_soon(self._read, context=self._context)
+            if (latency_s := self._loop.network.latency_s) is None:
+                self._loop.call_soon(self._read, context=self._context)
+            else:
+                delay_s = RETRANSMIT_S if self.is_cut else latency_s()
+                self._context.copy().run(self._loop.call_later, delay_s, self._read)
 
     def _read(self) -> None:
         self._is_due = False
@@ -208,6 +223,8 @@ class Line(asyncio.Transport):
         if self.is_cut:
             if self._arriving:
                 self._loop.network.miss(self if self.is_caller else self.other)
+            if self._loop.network.latency_s is not None:
+                self._plan()
             return
         if self._arriving:
             data = b"".join(self._arriving)
@@ -236,7 +253,7 @@ class Line(asyncio.Transport):
     # -- writing ---------------------------------------------------------------------------------
 
     def write(self, data: Any) -> None:
-        if data and not self._is_closing:
+        if data and not self._is_closing and not (self._process and self._process.is_dead):
             self.other._arrive(bytes(data))
 
     def writelines(self, list_of_data: Any) -> None:

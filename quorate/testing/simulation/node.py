@@ -1,16 +1,16 @@
-"""The real node, including its API, on a simulated log, disk and network."""
+"""The real node as a simulated process, and the storage that survives its crashes."""
 
 from __future__ import annotations
 
-import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
-from random import Random
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.clock import Clock, GuardedClock
-from cluster.consensus import Consensus, ConsensusConfig
+from cluster.consensus import ConsensusConfig
 from cluster.history import History
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
@@ -18,39 +18,25 @@ from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
-from .consensus import Snapshot
-from .node_clock import SimClock
-from .patch_running_loop import NEVER, SimulatedLoop
+from .consensus import SimConsensus, Snapshot
+from .node_clock import NodeClock
+from .patch_running_loop import NEVER
 from .process_task_tracking import SEES_SKIPPED_TIME, Process
 from .replicated_log import Ledger
 from .skip_replication_without_faults import LazyConsensus, LazyState
 
+if TYPE_CHECKING:
+    from .cluster import Cluster
+
+S = TypeVar("S", bound="Storage")
+
 ALL_TIME_MS = 1 << 60
-
-
-class WorldClock:
-    """The simulation's clock, which all nodes share without skew."""
-
-    def __init__(self, loop: SimulatedLoop, start_ms: int) -> None:
-        self._passing = loop.clock
-        self._epoch_ms = start_ms - self.elapsed_ms()
-
-    def now_ms(self) -> int:
-        return self._epoch_ms + self.elapsed_ms()
-
-    def monotonic_ms(self) -> int:
-        """Returns the time without skipped periods, so that they do not count as missed
-        heartbeats."""
-        return round(self._passing.awake_s * 1000)
-
-    def elapsed_ms(self) -> int:
-        return round((self._passing.awake_s + self._passing.leapt_s) * 1000)
 
 
 class RightClock(GuardedClock):
     """A `GuardedClock` that checks nothing, and follows the simulated clock."""
 
-    def __init__(self, clock: WorldClock | SimClock) -> None:
+    def __init__(self, clock: NodeClock) -> None:
         super().__init__(clock, ALL_TIME_MS, clock.elapsed_ms)
         self.guard.is_vouched = True  # A new leader need not compare clocks with its peers.
         self.now_ms = clock.now_ms  # type: ignore[method-assign]
@@ -80,64 +66,172 @@ class MemoryHistory(History):
         return
 
 
-class Disk:
-    """The data that survives a node's crash. `histories` holds the one shared history."""
+class Storage(ABC):
+    """The Raft log and the job history of one simulated node, which outlive its processes.
 
-    def __init__(self, histories: list[MemoryHistory]) -> None:
-        self.histories = histories
+    The storage decides how much of replication is real. Everything above it is the same in all
+    simulations.
+    """
+
+    node: SimulatedNode[Any]
+
+    @abstractmethod
+    def make_raft(
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+    ) -> RaftState: ...
+
+    @abstractmethod
+    def open_history(self, path: Path, retention_ms: int, clock: Clock) -> History: ...
+
+    @abstractmethod
+    def open(self) -> None:
+        """Prepares a new process of the node."""
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Recovers the node's state, joins the cluster and serves the API."""
+
+    @abstractmethod
+    def crash(self) -> None:
+        """Keeps what is durable at this instant. The node's code may run on until it awaits."""
+
+    def close(self) -> None:  # noqa: B027
+        """Frees the resources of a process that has ended."""
+
+    def is_leader(self) -> bool:
+        return self.node.raft.is_leader
+
+
+class LedgerStorage(Storage):
+    """A member of a simulated log. Its node does not start the background tasks that ask other
+    members for their clocks and their history."""
+
+    consensus: SimConsensus
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.ledger = ledger
         self.snapshot: Snapshot | None = None
 
-
-class SimulatedNode(Node):
-    """One incarnation of a simulated node."""
-
-    consensus: LazyConsensus
-
-    def __init__(
-        self, settings: Settings, clock: WorldClock, ledger: Ledger, disk: Disk, process: Process
-    ) -> None:
-        super().__init__(settings, clock)
-        self.clock = RightClock(clock)
-        self.process = process
-        self._ledger = ledger
-        self._disk = disk
-        self._loop = cast(SimulatedLoop, asyncio.get_running_loop())
-
-    def make_raft(  # type: ignore[override]
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
-    ) -> RaftState:
-        make = cast(Any, self._make_consensus)
-        return LazyState(config, clock, own_http, make, support=support, level=HIGHEST_LEVEL)
-
-    def _make_consensus(
-        self, config: ConsensusConfig, machine: RaftState, on_role: Callable[..., None]
-    ) -> Consensus:
-        self.consensus = LazyConsensus(self._ledger, config, machine, on_role, self._fail)
-        self.consensus.snapshot = self._disk.snapshot
-        return cast(Consensus, self.consensus)
-
-    def open_history(  # type: ignore[override]
-        self, path: Path, retention_ms: int, clock: Clock
-    ) -> History:
-        histories = self._disk.histories
-        if not histories:
-            histories.append(MemoryHistory(path, retention_ms, clock))
-        return histories[0]
+    def open(self) -> None:
+        self.node.settings.data.mkdir(exist_ok=True)
+        self.node._level_file.read(joins=False)
+        self.node._build()
+        self.consensus = cast(SimConsensus, self.node.raft.consensus)
+        self.consensus.snapshot = self.snapshot
 
     async def start(self) -> None:
-        self._level_file.read(joins=False)
-        self._build()
-        self.waiters.granted = _lived(self.waiters.granted)  # type: ignore[method-assign]
-        self.registry._verdicts._rng = Random(self._ledger.rng.random())
+        self.node.registry._verdicts._rng.seed(self.ledger.rng.random())
         await self.consensus.start()
-        self.archivist.settle()
-        await self.serving.start()
+        self.node.archivist.settle()
+        await self.node.serving.start()
 
-    def kill(self) -> None:
-        """Crashes the node like kill -9. Its disk keeps everything that it has applied."""
-        self._disk.snapshot = self.consensus.applied_index, list(self.raft.snapshot())
-        self.process.kill()
+    def crash(self) -> None:
         self.consensus.abort()
+
+    def is_leader(self) -> bool:
+        return self.ledger.leader is self.consensus and self.node.raft.is_leader
+
+    def isolate(self, *, from_clients: bool = True) -> None:
+        """Partitions the node from the other members, and by default from all other processes."""
+        self.ledger.isolate(self.node.id)
+        if from_clients:
+            self.node.cluster.loop.network.partitions.append({self.node.name})
+
+    def heal(self) -> None:
+        partitions = self.node.cluster.loop.network.partitions
+        partitions[:] = [side for side in partitions if side != {self.node.name}]
+        self.ledger.heal(self.node.id)
+
+
+class LazyStorage(LedgerStorage):
+    """The cheapest storage. A follower applies entries only on demand, a crash loses nothing that
+    the node has applied, and all members share the one history in `histories`."""
+
+    def __init__(self, ledger: Ledger, histories: list[MemoryHistory]) -> None:
+        super().__init__(ledger)
+        self._histories = histories
+
+    def make_raft(
+        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
+    ) -> RaftState:
+        make: Any = partial(LazyConsensus, self.ledger, fail=self.node._fail)
+        return LazyState(config, clock, own_http, make, support, HIGHEST_LEVEL)
+
+    def open_history(self, path: Path, retention_ms: int, clock: Clock) -> History:
+        if not self._histories:
+            self._histories.append(history := MemoryHistory(path, retention_ms, clock))
+            self.node.cluster.resources.callback(history._writer_store.close)
+        return self._histories[0]
+
+    def open(self) -> None:
+        node = self.node
+        node.clock = RightClock(node.wall)
+        super().open()
+        node.waiters.granted = _lived(node.waiters.granted)  # type: ignore[method-assign]
+
+    def crash(self) -> None:
+        self.snapshot = self.consensus.applied_index, list(self.node.raft.snapshot())
+        super().crash()
+
+
+class SimulatedNode(Node, Generic[S]):
+    """A member of a simulated cluster. Each `boot` builds all its parts anew, in a new process."""
+
+    process: Process
+
+    def __init__(self, cluster: Cluster[S], name: str, settings: Settings, storage: S) -> None:
+        self.cluster, self.name, self.settings, self.storage = cluster, name, settings, storage
+        self.id, self.url = settings.advertise, f"http://{settings.http}"
+        self.wall = NodeClock(cluster.clock)  # `clock` follows it, or guards against its jumps.
+        self.alive = False
+        self._has_process = False  # After a deferred crash, the process exists for one more turn.
+        self.make_raft = storage.make_raft  # type: ignore[assignment]
+        self.open_history = storage.open_history  # type: ignore[assignment]
+        storage.node = self
+
+    def boot(self) -> None:
+        """Starts the node, unless it is running."""
+        if self.alive:
+            return
+        self._reap()
+        self.cluster.trace(f"{self.name} starts")
+        self.process = Process(self.name)
+        self.alive = self._has_process = True
+        super().__init__(self.settings, self.wall)
+        self.process.context.copy().run(self.storage.open)
+        self.process.spawn(self.storage.start())
+
+    def _build(self) -> None:
+        super()._build()
+        self.registry._verdicts._rng.seed(self.name)
+        self.cluster.on_built(self)
+
+    def crash(self, *, deferred: bool = False) -> None:
+        """Crashes the node like kill -9, unless it is down.
+
+        Pass `deferred` in the middle of the node's own code. That code then runs on until it
+        awaits, but whatever it sends or writes is discarded.
+        """
+        if not self.alive:
+            return
+        self.cluster.trace(f"{self.name} is killed")
+        self.alive, self.process.is_dead = False, True
+        self.storage.crash()
+        if deferred:
+            self.cluster.soon(self._reap)
+        else:
+            self._reap()
+
+    def discard(self) -> None:
+        """Ends the node for good, without saving anything."""
+        self.alive = False
+        self._reap()
+
+    def _reap(self) -> None:
+        if self._has_process and not self.alive:
+            self._has_process = False
+            self.process.kill()
+            self.process.context.copy().run(self.storage.close)
 
     # -- time ------------------------------------------------------------------------------------
 
@@ -148,7 +242,7 @@ class SimulatedNode(Node):
         ahead_s = NEVER if due_ms is None else (due_ms - self.clock.now_ms()) / 1000
         opening = self.dispatcher._opening
         if opening is not None and not opening.cancelled():
-            ahead_s = min(ahead_s, opening.when() - self._loop.clock.awake_s)
+            ahead_s = min(ahead_s, opening.when() - self.cluster.loop.clock.awake_s)
         return ahead_s
 
     def leapt(self) -> None:
@@ -178,16 +272,3 @@ def _lived(wait: Callable[..., Awaitable[bool]]) -> Callable[..., Coroutine[Any,
             SEES_SKIPPED_TIME.reset(token)
 
     return wait_on
-
-
-def settings_of(number: int, count: int, folder: Path) -> Settings:
-    """Returns the settings of a simulated node. `number` counts from 1."""
-    raft = [f"127.0.1.{each}:7001" for each in range(1, count + 1)]
-    return Settings(
-        http=f"127.0.1.{number}:8001",
-        listen=raft[number - 1],
-        peers=tuple(each for each in raft if each != raft[number - 1]),
-        data=folder / f"node{number}",
-        loop_stall_warn_ms=0,
-        drain_seconds=0.0,
-    )

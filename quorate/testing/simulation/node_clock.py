@@ -3,34 +3,42 @@
 from __future__ import annotations
 
 import asyncio
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from .patch_running_loop import SimulatedLoop
 
 EPOCH_MS = 1_750_000_000_000  # An arbitrary start time. Nothing may depend on it.
 
 
-class TrueTime:
-    """The time of a perfect clock. `leap` skips a period in which nothing runs."""
+class WorldClock:
+    """The true time of a simulation. A change of `epoch_ms` moves all wall clocks at once."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, epoch_ms: int = EPOCH_MS) -> None:
-        self.loop = loop
-        self.epoch_ms = epoch_ms
+    def __init__(self, loop: SimulatedLoop, start_ms: int) -> None:
+        self._passing = loop.clock
+        self.epoch_ms = start_ms - self.elapsed_ms()
 
     def now_ms(self) -> int:
-        return self.epoch_ms + round(self.loop.time() * 1000)
+        return self.epoch_ms + self.elapsed_ms()
 
-    def leap(self, delta_ms: int) -> None:
-        self.epoch_ms += delta_ms
+    def monotonic_ms(self) -> int:
+        """Returns the time without skipped periods, so that they do not count as missed
+        heartbeats."""
+        return round(self._passing.awake_s * 1000)
+
+    def elapsed_ms(self) -> int:
+        return round((self._passing.awake_s + self._passing.leapt_s) * 1000)
 
 
 class SimClock:
-    """One node's clock in virtual time. `jump` moves the wall clock of this node only."""
+    """A clock that follows an event loop's virtual time. `jump` moves only its wall clock."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, true: TrueTime | None = None) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._true = true or TrueTime(loop)
         self._offset_ms = 0
 
     def now_ms(self) -> int:
-        return self._true.now_ms() + self._offset_ms
+        return EPOCH_MS + round(self._loop.time() * 1000) + self._offset_ms
 
     def monotonic_ms(self) -> int:
         return round(self._loop.time() * 1000)
@@ -47,3 +55,16 @@ class SimClock:
     @property
     def offset_ms(self) -> int:
         return self._offset_ms
+
+
+class NodeClock(SimClock):
+    """The clock of one node of a simulated cluster: the true time, plus this node's offset."""
+
+    def __init__(self, true: WorldClock) -> None:
+        self._true = true
+        self._offset_ms = 0
+        self.monotonic_ms = true.monotonic_ms  # type: ignore[method-assign]
+        self.elapsed_ms = true.elapsed_ms  # type: ignore[method-assign]
+
+    def now_ms(self) -> int:
+        return self._true.epoch_ms + self._true.elapsed_ms() + self._offset_ms

@@ -17,7 +17,7 @@ from .monkeypatching import replace
 
 if TYPE_CHECKING:
     from .deterministic_threads import ThreadScheduler
-    from .node import WorldClock
+    from .node_clock import WorldClock
 
 # Only these standard modules import clock functions by name. Test runners are not patched.
 OWN_NAMES = ("threading", "queue")

@@ -19,10 +19,11 @@ from cluster.machine.jobs import lifecycle
 
 from ...clients.durations import Duration, to_seconds
 from ...wire.parsing.trace_context_in_payload import split_origin
-from .cluster import Cluster
+from .cluster import AppCluster
 from .deterministic_threads import OwnLoop
 from .global_patches import simulated_environment
-from .node import WorldClock
+from .node import LazyStorage, SimulatedNode
+from .node_clock import WorldClock
 from .patch_running_loop import SimulatedLoop, begin, end
 from .stall_detection import StallDetector
 
@@ -73,7 +74,7 @@ class World:
         self.seed = seed
         self.jobs: list[PastJob] = []  # Finished jobs, in the order in which they ended.
         self.story: deque[str] = deque(maxlen=100_000)  # The event log, one line per event.
-        self.cluster: Cluster
+        self.cluster: AppCluster
         self.pace: LaunchRateGuard
         self._loop = loop
         self._clock = clock
@@ -129,16 +130,15 @@ class World:
         """Partitions the leader from all other nodes and workers for this duration."""
         leader = self.cluster.leader()
         if leader is not None:
-            name = leader.settings.advertise
             self.tell(f"{leader.process.name} is cut off")
             self.cluster.ledger.record_fault()
-            self.cluster.ledger.isolate(name)
-            self.cluster.later(to_seconds(duration), self._heal, name)
+            leader.storage.isolate()
+            self.cluster.later(to_seconds(duration), self._heal, leader)
 
-    def _heal(self, name: str) -> None:
-        self.tell(f"{name} is back")
+    def _heal(self, node: SimulatedNode[LazyStorage]) -> None:
+        self.tell(f"{node.id} is back")
         self.cluster.ledger.record_fault()
-        self.cluster.ledger.heal(name)
+        node.storage.heal()
 
     def plan(self, faults: Mapping[str, Duration]) -> None:
         """Schedules each fault once per period. It happens when the first job starts after a random
@@ -238,7 +238,7 @@ async def simulate(
         clock = WorldClock(loop, round(start.timestamp() * 1000))
         world = World(loop, clock, seed)
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-simulated-"))
-        cluster = world.cluster = Cluster(
+        cluster = world.cluster = AppCluster(
             app, loop, clock, world._rng, Path(folder), counts, world.tell, world.observe
         )
         stalls = StallDetector(loop, cluster.turns, task)

@@ -1,4 +1,4 @@
-"""Runs real nodes without threads or sockets, so that a seed determines everything they do.
+"""Gives simulated nodes real Raft, journals and history files, without threads or sockets.
 
 A node keeps real files, because founding a cell renames and deletes folders. A crash is like
 `kill -9`: the next start finds the files exactly as they were at that moment.
@@ -21,7 +21,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from aiohttp.client_proto import ResponseHandler
 
@@ -41,23 +41,20 @@ from cluster.consensus.pysyncobj_patches import surround
 from cluster.history import History
 from cluster.history.background_writer import GATHER_SECONDS
 from cluster.history.pruning_and_merging import Maintenance
-from cluster.machine.feature_level_support import OWN, Support
-from cluster.node import Node
+from cluster.machine.feature_level_support import Support
 from cluster.raft_state import RaftState
-from cluster.settings import Settings
 from cluster.vitals import Vitals
 from quorate.clients.connection import fast_connection as dialed
-from quorate.testing.simulation import network
 from quorate.testing.simulation.monkeypatching import replace
+from quorate.testing.simulation.node import SimulatedNode, Storage
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
-from quorate.testing.simulation.process_task_tracking import PROCESS, Process
+from quorate.testing.simulation.process_task_tracking import PROCESS
 
 if TYPE_CHECKING:
     from chaos.sim.splits.world import World
 
 T = TypeVar("T")
 
-RETRANSMIT_S = 0.2
 SEGMENT_BYTES = 64 << 10
 _scrypt = functools.cache(hashlib.scrypt)  # Every start derives the same key, which takes 50 ms.
 
@@ -71,7 +68,6 @@ def patch_nodes(stack: ExitStack, world: World) -> None:
         world.folder_synced(PROCESS.get())
 
     replace(stack, FileStorage, "sync_folder", sync_and_report)
-    replace(stack, network, "Line", functools.partial(SlowLine, world.latency_s))
     replace(stack, cluster.node, "require_free", lambda address, flag: None)
     replace(stack, Vitals, "watch", lambda self: None)
     replace(stack, Maintenance, "start", lambda self: None)
@@ -96,29 +92,6 @@ def _order_sets(stack: ExitStack) -> None:
     replace(stack, asyncio, "Task", type("Task", (asyncio.Task,), {"__hash__": serial}))
     for kind in (Link, ResponseHandler, served.FastConnection, dialed.FastConnection):
         replace(stack, kind, "__hash__", serial)
-
-
-class SlowLine(network.Line):
-    """A connection that has a latency, and that delivers again when a partition has ended."""
-
-    def __init__(self, latency_s: Callable[[], float], *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._latency_s = latency_s
-
-    def _plan(self) -> None:
-        if not self._is_due and not self._is_held and not self._is_lost:
-            self._is_due = True
-            delay_s = RETRANSMIT_S if self.is_cut else self._latency_s()
-            self._context.copy().run(self._loop.call_later, delay_s, self._read)
-
-    def _read(self) -> None:
-        super()._read()
-        if self.is_cut:
-            self._plan()
-
-    def write(self, data: Any) -> None:
-        if self._process is None or not self._process.is_dead:
-            super().write(data)
 
 
 class MemoryMesh(Mesh):
@@ -168,7 +141,7 @@ class MemoryHost:
 
     def __init__(self, pace: Pace) -> None:
         self.storage = OpenFiles()
-        self._pace = pace
+        self.pace = pace
 
     def open_network(
         self, config: ConsensusConfig, key: bytes, counters: Counters, wake: Callable[[], None]
@@ -178,14 +151,14 @@ class MemoryHost:
     def open_disk(
         self, files: SegmentFiles, on_durable: OnDurable, on_error: Callable[[str], None]
     ) -> SimDisk:
-        return SimDisk(self._pace, files, lambda parts: None, on_durable, on_error)
+        return SimDisk(self.pace, files, lambda parts: None, on_durable, on_error)
 
     async def offload(self, job: Callable[[], T]) -> T:
-        await asyncio.sleep(self._pace.draw(self._pace.call_s))
+        await asyncio.sleep(self.pace.draw(self.pace.call_s))
         return job()
 
     def aside(self) -> SimAside:
-        return SimAside(self._pace)
+        return SimAside(self.pace)
 
 
 class _NoWork(Exception):
@@ -235,92 +208,59 @@ class LoopHistory(History):
                 store.close()
 
 
-class SplitNode(Node):
-    """One process of a machine. It builds its parts a second time when it founds a cell."""
+class RaftStorage(Storage):
+    """A node's real data folder. The node opens it a second time when it founds a cell."""
 
-    history: LoopHistory
-    open_history = LoopHistory.open  # type: ignore[assignment]
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._host = MemoryHost(Pace(Random(world.rng.random())))
+        self._crashed: Path | None = None  # A copy of the folder at the instant of a crash.
+        self.history: LoopHistory | None = None
 
-    def __init__(self, machine: Machine) -> None:
-        on_fatal = functools.partial(machine.world.node_exits, machine)
-        super().__init__(machine.settings, machine.world.clock, on_fatal=on_fatal)
-        self.machine = machine
-        self.host = MemoryHost(machine.pace)
-
-    def _build(self) -> None:
-        super()._build()
-        self.registry._verdicts._rng = Random(self.machine.name)
-
-    def _consensus_config(self, support: Support = OWN) -> ConsensusConfig:
-        sizes: dict[str, Any] = {"segment_bytes": SEGMENT_BYTES, **self.machine.world.log_sizes}
-        return dataclasses.replace(super()._consensus_config(support), **sizes)
-
-    def make_raft(  # type: ignore[override]
+    def make_raft(
         self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
     ) -> RaftState:
-        consensus = functools.partial(Consensus, host=self.host)
-        raft = RaftState(config, clock, own_http, consensus, support)
-        self.machine.world.watch(self.machine, raft)
+        sizes: dict[str, Any] = {"segment_bytes": SEGMENT_BYTES, **self._world.log_sizes}
+        consensus = functools.partial(Consensus, host=self._host)
+        raft = RaftState(dataclasses.replace(config, **sizes), clock, own_http, consensus, support)
+        self._world.watch(self.node, raft)
         return raft
 
-    def release(self) -> None:
-        """Free what the end of a real process frees."""
-        if hasattr(self, "vitals"):
-            self.vitals.stop()
-            self.raft.step_store.close()
-            self.history.abandon()
-        self.host.storage.close_all()
+    def open_history(self, path: Path, retention_ms: int, clock: Clock) -> History:
+        self.history = cast(LoopHistory, LoopHistory.open(path, retention_ms, clock))
+        return self.history
 
+    def open(self) -> None:
+        self._host = MemoryHost(self._host.pace)
+        self.node._on_fatal = functools.partial(self._world.node_exits, self.node)
 
-class Machine:
-    """A node's address and data folder, which outlive its crashes."""
-
-    def __init__(self, world: World, name: str, settings: Settings) -> None:
-        self.world, self.name, self.settings = world, name, settings
-        self.pace = Pace(Random(world.rng.random()))
-        self.url = f"http://{settings.http}"
-        self.process: Process | None = None
-        self._node: SplitNode | None = None
-
-    @property
-    def node(self) -> SplitNode | None:
-        """The node, if it is running and serves its API."""
-        is_alive = self.process is not None and not self.process.is_dead
-        return self._node if is_alive and self._node and self._node._is_up else None
-
-    def start(self) -> None:
-        if self.process is None:
-            self.world.trace(f"{self.name} starts")
-            self.process = Process(self.name)
-            self._node = self.process.context.copy().run(SplitNode, self)
-            self.process.spawn(self._run(self._node))
-
-    async def _run(self, node: SplitNode) -> None:
+    async def start(self) -> None:
         try:
-            await node.start()
+            await self.node.start()
         except Exception as error:
-            if PROCESS.get() is self.process and self.process and not self.process.is_dead:
-                self.world.fail(f"{self.name} does not start: {error!r}")
+            self._world.fail(f"{self.node.name} does not start: {error!r}")
+
+    def is_serving(self) -> bool:
+        return self.node.alive and self.node._is_up
+
+    def is_leader(self) -> bool:
+        return self.is_serving() and super().is_leader()
 
     def crash(self) -> None:
-        """Crash now, also in the middle of the node's own code. That code runs on until it awaits,
-        but whatever it sends or writes from now on is discarded."""
-        if self.process is None or self.process.is_dead:
-            return
-        self.world.trace(f"{self.name} crashes")
-        self.process.is_dead = True
-        data = self.settings.data
+        data = self.node.settings.data
         data.mkdir(exist_ok=True)
-        kept = shutil.copytree(data, data.with_suffix(".crashed"))
-        self.world.soon(self._end, kept)
+        self._crashed = shutil.copytree(data, data.with_suffix(".crashed"))
 
-    def _end(self, kept: Path) -> None:
-        self.stop()
-        shutil.rmtree(self.settings.data)
-        kept.rename(self.settings.data)
+    def close(self) -> None:
+        if self.history is not None:
+            self.node.vitals.stop()
+            self.node.raft.step_store.close()
+            self.history.abandon()
+        self._host.storage.close_all()
+        if self._crashed is not None:
+            shutil.rmtree(self.node.settings.data)
+            self._crashed.rename(self.node.settings.data)
+        self.history = self._crashed = None
 
-    def stop(self) -> None:
-        if self.process is not None and self._node is not None:
-            self.process.kill()
-            self.process.context.copy().run(self._node.release)
-        self.process = self._node = None
+
+RaftNode: TypeAlias = SimulatedNode[RaftStorage]
