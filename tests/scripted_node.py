@@ -12,9 +12,8 @@ from collections import deque
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.supervisor import Supervisor
 from cluster.api import build_app
-from cluster.clock import Clock, ManualClock
+from cluster.clock import ManualClock
 from cluster.consensus import (
     ConsensusConfig,
     MembershipError,
@@ -29,10 +28,9 @@ from cluster.consensus import (
 from cluster.consensus.members.member_list import Member, MemberList, Standing
 from cluster.consensus.public_types import RoleCallback
 from cluster.machine.commands import Command, decode_batch
-from cluster.machine.feature_level_support import Support
-from cluster.node import Node
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from quorate.testing.single_node import SingleNode
 
 NOW_MS = 1_795_000_000_000  # 2026-11-18T11:06:40Z
 
@@ -191,37 +189,24 @@ class ScriptedLog:
         """Does nothing, because this log applies each entry at once."""
 
 
-class ScriptedNode(Node):
+class ScriptedNode(SingleNode):
     """The real node on a `ScriptedLog` and a manual clock. It leads as soon as it is created.
 
     Of the background tasks, only the dispatcher runs, so every log entry is caused by the test.
     The node opens no port: serve its `app`. Create the node inside a running event loop.
     """
 
-    log: ScriptedLog
+    log_type = ScriptedLog
 
     def __init__(self, folder: Path, **settings: Any) -> None:
         self.wall = ManualClock(NOW_MS)  # `clock` follows it, but is guarded against jumps.
         super().__init__(Settings(data=folder, **settings), self.wall)
-        folder.mkdir(parents=True, exist_ok=True)
-        self._level_file.read(joins=False)
-        self._build()
-        self.registry._verdicts._rng.seed(1)  # Retries get the same jitter in every run.
+        self.assemble(seed=1)
+        self.log = cast(ScriptedLog, self.raft.consensus)
         self.log.life = "ab" * 8
         self.app = build_app(self.services)
         self.lead()
         self._opened_at = self.raft.applied_index
-
-    def make_raft(  # type: ignore[override]
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
-    ) -> RaftState:
-        raft = RaftState(config, clock, own_http, cast(Any, ScriptedLog), support)
-        self.log = cast(ScriptedLog, raft.consensus)
-        return raft
-
-    def _leader_duties(self, ttl_ms: int) -> Supervisor:
-        super()._leader_duties(ttl_ms)
-        return Supervisor([self.dispatcher], self._on_give_up)
 
     @property
     def writes(self) -> int:

@@ -9,11 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 from chaos.sim.history import SimHistory
-from cluster.clock import Clock, ManualClock
-from cluster.consensus import ConsensusConfig
+from cluster.clock import ManualClock
 from cluster.history import PastEvent
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.pruning_and_merging import Maintenance
@@ -21,11 +20,9 @@ from cluster.history.sqlite_store import Store
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Command, RaiseLevel, encode_batch
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
-from cluster.node import Node
-from cluster.raft_state import RaftState
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.settings import Settings
-from quorate.testing.memory_node import SoleConsensus
+from quorate.testing.single_node import SingleNode
 
 READER_CACHE_BYTES = 1 << 20  # small, so that a short run fills it, too
 
@@ -52,13 +49,13 @@ class _Buffer(SimHistory):
         return {}
 
 
-class FastNode(Node):
+class FastNode(SingleNode):
     """`book` applies a log entry at the time of `wall`. Create the node inside an event loop."""
 
     def __init__(self, folder: Path, clock: ManualClock, retention_ms: int) -> None:
         super().__init__(Settings(data=folder), clock)
         self.wall, self._buffer = clock, _Buffer()
-        self._build()
+        self.assemble(seed=0)
         self.state = self.raft.state
         self.metrics.is_behind = False  # Otherwise `/metrics` would leave out the queues.
         self.raft.on_effects(self._write)
@@ -66,11 +63,6 @@ class FastNode(Node):
         self.writer, self.reader = Store(path), Store(path, READER_CACHE_BYTES)
         self.upkeep = Maintenance(path, self.writer, retention_ms, clock)
         self.book(RaiseLevel(HIGHEST_LEVEL))
-
-    def make_raft(  # type: ignore[override]
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
-    ) -> RaftState:
-        return RaftState(config, clock, own_http, cast(Any, SoleConsensus), support)
 
     def open_history(self, *unused: object) -> _Buffer:  # type: ignore[override]
         return self._buffer

@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from random import Random
 from typing import Any, TypeVar, cast
 from urllib.parse import urlencode
 
@@ -28,18 +27,12 @@ from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import AttemptError
-from cluster.actors.supervisor import Supervisor
 from cluster.api.app import build_app
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.output_limits import Outputs
-from cluster.clock import Clock
-from cluster.consensus import Consensus, ConsensusConfig, ProposalCallback, ProposalOutcome, Role
-from cluster.consensus.members.member_list import MemberList, first_members
-from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
-from cluster.history import History
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, Support
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
@@ -48,14 +41,13 @@ from cluster.machine.views import JobView
 from cluster.machine.workers.job_requirements import PARTS, RESOURCE, meets_requirements
 from cluster.machine.workflows import views as workflow_views
 from cluster.machine.workflows.table import AWAITED, RUNNING, await_key
-from cluster.node import Node
-from cluster.raft_state import RaftState
 from cluster.schedule_timing_types import KEY_BUCKET_MS
 from cluster.settings import Settings
 
 from ..clients.transport import Response
 from ..wire.frames.from_node import Assignment
 from .simulation.node import MemoryHistory, RightClock
+from .single_node import SingleNode
 
 T = TypeVar("T")
 HOST = "127.0.0.1"
@@ -86,46 +78,6 @@ class SkippingClock:
         return round(self._loop.time() * 1000)
 
     elapsed_ms = monotonic_ms
-
-
-class SoleConsensus:
-    """A cluster of one member that keeps no log."""
-
-    cluster_id = "0" * 32
-    role, term, is_leader_ready = Role.LEADER, 1, True
-    _core = _receiver = None  # read by the health checks
-
-    def __init__(
-        self, config: ConsensusConfig, machine: ReplicatedMachine, on_role: RoleCallback
-    ) -> None:
-        self.node_id = self.leader_id = config.node_id
-        self.commit_index = self.applied_index = 0
-        self._machine = machine
-        self._on_role = on_role
-
-    async def start(self) -> None:
-        self._on_role(self.role, self.term, self.node_id)
-
-    def propose(self, entry: bytes, callback: ProposalCallback) -> None:
-        asyncio.get_running_loop().call_soon(self._commit, entry, callback)
-
-    def _commit(self, entry: bytes, callback: ProposalCallback) -> None:
-        self.commit_index += 1
-        result = self._machine.apply(entry, self.commit_index)
-        self.applied_index = self.commit_index
-        callback(ProposalOutcome.APPLIED, result)
-
-    async def read_index(self, timeout_ms: int) -> int:
-        return self.applied_index
-
-    def members(self) -> MemberList:
-        return first_members([self.node_id])
-
-    def peers(self) -> list[Any]:
-        return []
-
-    def status(self) -> dict[str, object]:
-        return {"commit_index": self.commit_index, "applied_index": self.applied_index}
 
 
 class Connection(asyncio.Transport):
@@ -181,8 +133,13 @@ class Inbox:
     send_woken = send_drain = note_activity = close_moved = _ignore
 
 
-class MemoryNode(Node):
+class MemoryNode(SingleNode):
     """The in-memory node. Run each of its coroutine methods through `call`."""
+
+    start_level = HIGHEST_LEVEL
+    # No worker is ever lost, and `_catch_up` fires the timers.
+    duties = (Dispatcher, Scheduler, Replanner)
+    open_history = MemoryHistory  # type: ignore[assignment]
 
     def __init__(self, **settings: Any) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="quorate-test-")
@@ -209,28 +166,8 @@ class MemoryNode(Node):
 
     # -- construction ----------------------------------------------------------------------------
 
-    def make_raft(  # type: ignore[override]
-        self, config: ConsensusConfig, clock: Clock, own_http: str, support: Support
-    ) -> RaftState:
-        make = cast(Callable[..., Consensus], SoleConsensus)
-        return RaftState(config, clock, own_http, make, support=support, level=HIGHEST_LEVEL)
-
-    def open_history(  # type: ignore[override]
-        self, path: Path, retention_ms: int, clock: Clock
-    ) -> History:
-        return MemoryHistory(path, retention_ms, clock)
-
-    def _leader_duties(self, ttl_ms: int) -> Supervisor:
-        """Starts only dispatching and scheduling: no worker is ever lost, and `_catch_up` fires the
-        timers."""
-        actors = super()._leader_duties(ttl_ms)._actors
-        needed = [each for each in actors if isinstance(each, Dispatcher | Scheduler | Replanner)]
-        return Supervisor(needed, self._on_give_up)
-
     async def _open(self) -> None:
-        self._level_file.read(joins=False)
-        self._build()
-        self.registry._verdicts._rng = Random(0)  # the jitter of retries decides their order
+        self.assemble(seed=0)
         self.raft.on_effects(self._on_ended, "jobs_finished")
         await self.raft.consensus.start()
         await self.raft.joined()
