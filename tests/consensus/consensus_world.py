@@ -15,7 +15,6 @@ from cluster.consensus.log.disk_writer_thread import Batch
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import Recovered
-from cluster.consensus.members.member_list import MemberList
 from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received
 from cluster.consensus.network.message_format import (
     EMPTY,
@@ -95,33 +94,6 @@ class ScriptedDisk:
     def close(self) -> None: ...
 
 
-def build_core(
-    config: ConsensusConfig,
-    machine: ListMachine,
-    journal: Journal,
-    network: ScriptedNetwork,
-    store: SnapshotStore,
-    applied: int = 1,
-    members: MemberList | None = None,
-) -> Core:
-    """Builds a core that runs only when the test calls it, and that installs snapshots at once."""
-    core = Core(
-        config=config,
-        machine=machine,
-        journal=journal,
-        network=network,
-        counters=Counters(),
-        wake=lambda: None,
-        on_role=lambda role, term, leader: None,
-        applied=applied,
-        members=members,
-    )
-    guards = Guards(config.disabled_guards)
-    receiver = SnapshotReceiver(store, lambda job, done: done(job()), core.snapshot_arrived, guards)
-    core.enable_snapshots(store, Installer(core.acceptor, machine, receiver, store, core.roster))
-    return core
-
-
 class World:
     """Node "a:1" among `peers`; time stands still until `pass_time`."""
 
@@ -157,7 +129,22 @@ class World:
             **settings,
         )
         store = SnapshotStore(FILES, folder, CLUSTER)
-        self.core = build_core(config, self.machine, self.journal, self.network, store)
+        core = self.core = Core(
+            config=config,
+            machine=self.machine,
+            journal=self.journal,
+            network=self.network,
+            counters=Counters(),
+            wake=lambda: None,
+            on_role=lambda role, term, leader: None,
+            applied=1,
+            members=None,
+        )
+        receiver = SnapshotReceiver(
+            store, lambda job, done: done(job()), core.snapshot_arrived, Guards(disabled)
+        )
+        installer = Installer(core.acceptor, self.machine, receiver, store, core.roster)
+        core.enable_snapshots(store, installer)
 
     @property
     def engine(self) -> Engine:

@@ -12,8 +12,8 @@ from random import Random
 
 import pytest
 from consensus_helpers import ListMachine, free_addresses, running, until
-from consensus_net import CLUSTER, Net, NetDisk
-from consensus_world import World, command
+from consensus_world import CLUSTER, World, command
+from stepped_simulation import Net, NetDisk
 
 from chaos.sim.disk import MemoryStorage, Nothing, PowerCut, Whims
 from cluster.consensus import Consensus, ConsensusConfig, ConsensusStartError, ProposalOutcome
@@ -189,7 +189,8 @@ def test_b3_a_snapshot_that_outran_the_log_counts_as_log(
     net.crash("a")
     with (tmp_path / "a" / "snapshots" / file_name(9, 2)).open("wb") as file:
         chunks = [(1).to_bytes(4, "big"), b"x"] * 8
-        write_content(file, cluster=CLUSTER, index=9, term=2, members=MEMBERS, chunks=chunks)
+        cluster = net["b"].end.cluster_id
+        write_content(file, cluster=cluster, index=9, term=2, members=MEMBERS, chunks=chunks)
     a = net.restart("a")
     assert len(a.applied) == 8
     net.hold("ab")

@@ -8,21 +8,25 @@ cluster/consensus/safety_guards.py.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from consensus_net import CLUSTER, Net
+from stepped_simulation import Net, NetNode
 
 from cluster.consensus import ProposalOutcome, Role
 from cluster.consensus.members.member_list import first_members
 from cluster.consensus.network.message_format import (
+    EMPTY,
     AppendReply,
+    Blob,
     PreVoteReply,
     ReadPong,
     RequestVote,
     SnapshotChunk,
     SnapshotReply,
     VoteReply,
+    encode_frame,
 )
 from cluster.consensus.replication.replicator import OWN_LAG_ENTRIES_MAX
 from cluster.consensus.snapshots.file import write_content
@@ -42,11 +46,11 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeNet:
 MEMBERS = first_members(("a:1", "b:1", "c:1"))
 
 
-def snapshot_bytes(path: Path, index: int, term: int) -> bytes:
+def snapshot_bytes(path: Path, cluster: bytes, index: int, term: int) -> bytes:
     """A snapshot of one entry."""
     with path.open("wb") as file:
         chunks = [(3).to_bytes(4, "big"), b"x:1"]
-        write_content(file, cluster=CLUSTER, index=index, term=term, members=MEMBERS, chunks=chunks)
+        write_content(file, cluster=cluster, index=index, term=term, members=MEMBERS, chunks=chunks)
     return path.read_bytes()
 
 
@@ -182,10 +186,8 @@ def test_a5_an_install_claims_no_more_than_the_snapshot(make: MakeNet, guarded: 
     disabled = off(guarded, "a5_ack_index")
     net = make(3, *disabled, logs={"b": [1, 1, 1, 1, 1]}, terms={"a": 1})
     b = net["b"]
-    data = snapshot_bytes(b.snapshots / "made", 3, 1)
-    net.links["a:1", "b:1"].append(
-        (net.epoch("a:1", "b:1"), SnapshotChunk(2, 1, 3, 1, len(data), 0), data)
-    )
+    data = snapshot_bytes(b.snapshots / "made", b.end.cluster_id, 3, 1)
+    net["a"].end.send("b:1", SnapshotChunk(2, 1, 3, 1, len(data), 0), Blob.of(data))
     net.hold("ba")
     net.deliver("ab")
     net.flow()
@@ -366,7 +368,7 @@ def test_a_leader_gives_nobody_a_second_vote_of_its_own_term(make: MakeNet) -> N
     net = make(3)
     a = net.elect("a")
     net.hold("ab")
-    net.links["a:1", "b:1"].clear()
+    net.pipe("ab").queue.clear()
     net.inject("ba", RequestVote(a.term, 99, a.term - 1, True))
     net.flow()
     assert not any(isinstance(m, VoteReply) for m in net.waiting("ab"))
@@ -415,19 +417,22 @@ def test_frames_of_an_earlier_connection_are_dropped(make: MakeNet, guarded: boo
     """A replaced connection may still hold bytes; read late they would arrive out of order."""
     net = make(3, *off(guarded, "old_connection"))
     b = net["b"]
-    old = net.epoch("a:1", "b:1")
+    old = net.pipe("ab")
     net.disconnect("a:1", "b:1")
     net.connect("a:1", "b:1")
-    net.links["a:1", "b:1"].append((old, RequestVote(3, 9, 2, True), b""))
+    b.end.take(old.link, encode_frame(RequestVote(3, 9, 2, True), EMPTY))
     net.flow()
     assert (b.term == 0) is guarded
     assert b.core.counters.dropped["old_connection"] == (1 if guarded else 0)
 
 
-def test_c9_a_stranger_counts_for_nothing(make: MakeNet) -> None:
+def test_c9_a_stranger_counts_for_nothing(make: MakeNet, tmp_path: Path) -> None:
     """An ack of a removed node raised KeyError inside the library; a foreign vote was counted."""
     net = make(3)
     a = net.elect("a")
+    NetNode(net, replace(net.configs["b:1"], node_id="x:1", data_dir=tmp_path / "x"))
+    for end in net.fabric._ends.values():
+        end.reason_to_refuse = lambda *_: ""
     net.connect("x:1", "a:1")
     a.core.network.inbox.clear()
     last, term = a.journal.last_index, a.term

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 from consensus_helpers import ListMachine, free_addresses, until
-from consensus_net import Net, appends_in
 from consensus_world import World
+from stepped_simulation import Net, appends_in
 
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus import pysyncobj_patches as library

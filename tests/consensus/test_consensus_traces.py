@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from consensus_net import Net
+from stepped_simulation import Net
 
 from cluster.consensus import ProposalOutcome, Role
 
@@ -164,7 +164,7 @@ def test_pysyncobj_166_the_commit_index_never_goes_back(make: MakeNet) -> None:
     net.deliver("ac")
     net.flow()  # the followers are not told of the commit
     assert (a.commit, net["b"].commit) == (3, 2)
-    net.links["a:1", "b:1"].clear()
+    net.pipe("ab").queue.clear()
     net.release("ab")
     net.hold("ba")
     net.now += 1.0

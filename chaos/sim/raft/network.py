@@ -49,6 +49,7 @@ class Pipe:
         self.link = link
         self.source = source
         self.target = target
+        self.direction = source.life.id, target.life.id
         self.queue: deque[tuple[float, bytes]] = deque()
         self.bytes_waiting = 0
         self.lost = False  # after a reset: nothing new enters
@@ -79,14 +80,18 @@ class Pipe:
             return  # held until the cut heals
         now_s = self.link.fabric.loop.time()
         while self.queue and self.queue[0][0] <= now_s:
-            frame = self.queue.popleft()[1]
-            was_writable = self.bytes_waiting < WRITABLE_BYTES
-            self.bytes_waiting -= len(frame)
-            if not was_writable and self.bytes_waiting < WRITABLE_BYTES:
-                context = self.source.life.context  # not the one who reads here
-                self.link.fabric.loop.call_soon(self.source.wake, context=context)
-            self.target.take(self.link, frame)
+            self.deliver()
         self.schedule()
+
+    def deliver(self) -> None:
+        """Hands the oldest frame to the target."""
+        frame = self.queue.popleft()[1]
+        was_writable = self.bytes_waiting < WRITABLE_BYTES
+        self.bytes_waiting -= len(frame)
+        if not was_writable and self.bytes_waiting < WRITABLE_BYTES:
+            context = self.source.life.context  # not the one who reads here
+            self.link.fabric.loop.call_soon(self.source.wake, context=context)
+        self.target.take(self.link, frame)
 
 
 class Link:
@@ -338,9 +343,9 @@ class Fabric:
                 self.reset(link)
 
     def _dial_later(self, first: str, second: str) -> None:
-        self.loop.call_later(self._rng.uniform(*REDIAL_S), self._dial, first, second)
+        self.loop.call_later(self._rng.uniform(*REDIAL_S), self.dial, first, second)
 
-    def _dial(self, first: str, second: str) -> None:
+    def dial(self, first: str, second: str) -> None:
         one, two = self._ends.get(first), self._ends.get(second)
         key = (min(first, second), max(first, second))
         if one is None or two is None or (key in self._links and not self._links[key].gone):
@@ -379,6 +384,9 @@ class Fabric:
             self.loop.call_later(delay_s, other.refused, judge, reason, context=other.life.context)
         self.reset(link)
 
+    def pipes(self) -> list[Pipe]:
+        return [pipe for link in self._links.values() for pipe in link.pipes.values()]
+
     def links_of(self, node_id: str) -> list[Link]:
         return [link for key, link in self._links.items() if node_id in key and not link.gone]
 
@@ -392,7 +400,7 @@ class Fabric:
     # Cuts --------------------------------------------------------------------------------------
 
     def is_cut(self, pipe: Pipe) -> bool:
-        return bool(self.cuts) and (pipe.source.life.id, pipe.target.life.id) in self.cuts
+        return bool(self.cuts) and pipe.direction in self.cuts
 
     def cut(self, source: str, target: str) -> None:
         """From now on everything this way waits."""

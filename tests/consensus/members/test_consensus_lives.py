@@ -5,13 +5,15 @@ from __future__ import annotations
 import shutil
 from itertools import pairwise
 from pathlib import Path
+from random import Random
 
 import msgspec
 import pytest
-from consensus_helpers import Cluster, TestNode, running, until
+from consensus_helpers import Cluster, ListMachine, TestNode, running, until
 from consensus_world import World
-from lives_net import LivesNet
+from stepped_simulation import Net, NetNode
 
+from cluster.consensus import ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.incarnation import UNNAMED, are_different_incarnations
 from cluster.consensus.members.member_list import MemberList, binding, config_entry, first_members
 from cluster.consensus.network.mesh import Connected, Refused
@@ -31,21 +33,21 @@ FIRST = first_members(ABC)
 LEFT_OVER = "left over from an earlier incarnation"
 
 
-def restore(node: TestNode, *entries: bytes) -> None:
+def restore(config: ConsensusConfig) -> None:
     """What `quorate backup restore` does, alike on each of the members."""
-    config = node.config
     shutil.rmtree(config.data_dir, ignore_errors=True)
-    node.machine.entries = list(entries)
-    with new_folder(config.data_dir, node.id) as folder:
+    machine = ListMachine()
+    machine.entries = [b"backup"]
+    with new_folder(config.data_dir, config.node_id) as folder:
         bootstrap(
             folder,
-            node.id,
+            config.node_id,
             config.peers,
             config.cluster_secret,
             index=100,
             term=3,
             origin=b"one backup",
-            chunks=node.machine.snapshot(),
+            chunks=machine.snapshot(),
         )
 
 
@@ -73,11 +75,11 @@ async def test_a_node_left_over_from_the_first_restore_is_refused(tmp_path: Path
     cluster = Cluster(tmp_path, 3)
     try:
         for position in (0, 1):
-            restore(cluster.nodes[position], b"backup")
+            restore(cluster.nodes[position].config)
         await commit(await start(cluster, 0, 1), *(b"first %d" % n for n in range(12)))
         await stop(cluster, 0, 1)
         for position in (1, 2):
-            restore(cluster.nodes[position], b"backup")
+            restore(cluster.nodes[position].config)
         second = await start(cluster, 1, 2)
         await commit(second, *(b"second %d" % n for n in range(7)))
         (left_over,) = await start(cluster, 0)
@@ -115,7 +117,7 @@ async def test_a_restored_node_that_never_met_a_leader_takes_any_life(tmp_path: 
     async with running(tmp_path, 3) as cluster:
         await stop(cluster, 0, 1, 2)
         for node in cluster.nodes:
-            restore(node, b"backup")
+            restore(node.config)
         await start(cluster, 0)
         await stop(cluster, 0)  # alone it has no majority
         await commit(await start(cluster, 1, 2), b"without it")
@@ -132,10 +134,10 @@ async def test_when_both_lives_find_a_majority_at_once_one_of_them_goes_on(tmp_p
     cluster = Cluster(tmp_path, 3)
     try:
         for node in cluster.nodes:
-            restore(node, b"backup")
+            restore(node.config)
         await commit(await start(cluster, 0, 1), b"first")
         await stop(cluster, 0, 1)
-        restore(cluster.nodes[1], b"backup")
+        restore(cluster.nodes[1].config)
         await start(cluster, 2, 0, 1)
         await until(lambda: cluster.nodes[0].fatal or cluster.nodes[1].fatal)
         rest = [node for node in cluster.nodes if not node.fatal]
@@ -147,19 +149,83 @@ async def test_when_both_lives_find_a_majority_at_once_one_of_them_goes_on(tmp_p
         await cluster.stop()
 
 
+class RestoredNet(Net):
+    """Three nodes that were restored from one backup. They are down until `restart`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, folder: Path, seed: int) -> None:
+        self.rng = Random(seed)
+        self.ended: dict[str, str] = {}
+        super().__init__(monkeypatch, folder, binds_folders=True)
+        monkeypatch.setattr("pysyncobj.syncobj.random", self.rng)
+        for node_id, config in self.configs.items():
+            self.crash(node_id[0])
+            restore(config)
+
+    def run(self) -> bool:
+        moved = super().run()
+        self.bury()
+        return moved
+
+    def bury(self) -> None:
+        """A node that has stopped for good is no more there."""
+        for node in list(self.nodes.values()):
+            if node.fatal:
+                self.ended[node.id[0]] = node.fatal[0]
+                self.crash(node.id[0])
+
+    def stumble(self, steps: int) -> None:
+        """Messages, disks and time move by chance, each at its own pace, as on a busy machine."""
+        for _ in range(steps):
+            match self.rng.random():
+                case chance if chance < 0.7:
+                    if waiting := [pipe for pipe in self.fabric.pipes() if pipe.queue]:
+                        self.rng.choice(sorted(waiting, key=lambda pipe: pipe.direction)).deliver()
+                case chance if chance < 0.9:
+                    if self.nodes:
+                        node = self.nodes[self.rng.choice(sorted(self.nodes))]
+                        node.core.run()
+                        node.disk.finish()
+                case chance if chance < 0.97:
+                    self.now += self.rng.choice((0.01, 0.05, 0.2))
+                case _:
+                    self.connect_all()
+            self.bury()
+
+    def settle(self, seconds: float) -> None:
+        """Everything works again."""
+        for _ in range(round(seconds / 0.1)):
+            self.connect_all()
+            self.pass_time(0.1)
+
+    @property
+    def leader(self) -> NetNode | None:
+        return next((node for node in self.nodes.values() if node.role is Role.LEADER), None)
+
+    def commit(self, entry: bytes) -> None:
+        for _ in range(100):
+            if self.leader is not None and self.leader.core.is_leader_ready():
+                leader = self.leader
+                leader.propose(entry)
+                self.settle(0.3)
+                assert leader.outcomes[entry] is ProposalOutcome.APPLIED
+                return
+            self.settle(0.1)
+        raise AssertionError("nobody leads")
+
+
 @pytest.mark.parametrize("seed", [16, 18, 24, 28, 30, 38])
 def test_no_pace_of_messages_and_disks_mixes_two_lives(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: int
 ) -> None:
     """As above; c has met no leader. When terms alone told entries apart, each of these seeds ended
     with two nodes that had applied different entries, or with one that had changed its life."""
-    net = LivesNet(monkeypatch, tmp_path, seed=seed)
+    net = RestoredNet(monkeypatch, tmp_path, seed=seed)
     net.restart("a")
     net.restart("b")
     net.commit(b"first")
     net.crash("a")
     net.crash("b")
-    net.restore("b")
+    restore(net.configs["b:1"])
     for letter in net.rng.sample("abc", 3):
         net.restart(letter)
         net.stumble(net.rng.choice((0, 10, 100)))

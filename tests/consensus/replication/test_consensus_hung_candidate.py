@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from consensus_net import Net
+from stepped_simulation import Net
 
 
 def test_a_node_whose_term_is_not_on_disk_does_not_campaign_again(

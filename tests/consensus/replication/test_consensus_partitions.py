@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from consensus_net import Net, NetNode
+from stepped_simulation import Net, NetNode
 
 from cluster.consensus import ProposalOutcome, Role
 

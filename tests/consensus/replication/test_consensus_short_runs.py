@@ -8,25 +8,14 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from consensus_net import Net, NetNode
+from stepped_simulation import Net
 
 from cluster.consensus import raft_protocol as core_module
-from cluster.consensus.members import incarnation
+from cluster.consensus.members import data_folder_identity, incarnation
 from cluster.consensus.raft_protocol import Core
 
 STEPS = 400
 PAIRS = ("ab", "ba", "ac", "ca", "bc", "cb")
-
-
-class NamedNode(NetNode):
-    """Its folder has a name: so the first leader has nothing more to settle after a while."""
-
-    def folder(self, peer: str) -> str:
-        return f"folder of {peer}"
-
-
-class NamedNet(Net):
-    node_type = NamedNode
 
 
 class Story:
@@ -87,11 +76,12 @@ def test_short_runs_come_to_the_same_as_whole_ones(
         return is_short
 
     monkeypatch.setattr(incarnation, "token", bytes)  # which messages tell
+    monkeypatch.setattr(data_folder_identity, "token", bytes)
     monkeypatch.setattr(Core, "try_fast_path", counted)
     monkeypatch.setattr(core_module, "DEFERRED_ENTRIES_MAX", 0)  # It changes when entries apply.
     told = []
     for folder in ("short", "whole"):
-        net = NamedNet(monkeypatch, tmp_path / folder)
+        net = Net(monkeypatch, tmp_path / folder, binds_folders=True)
         net.elect("a")
         story = Story(net, seed)
         told.append([story.step() for _ in range(STEPS)])
@@ -120,7 +110,7 @@ def stream(net: Net, count: int, size: int = 1) -> list[bytes]:
 
 @pytest.fixture
 def net(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Net:
-    net = NamedNet(monkeypatch, tmp_path)
+    net = Net(monkeypatch, tmp_path, binds_folders=True)
     net.elect("a")
     for node in net.nodes.values():
         node.core.run()

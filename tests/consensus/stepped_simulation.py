@@ -1,34 +1,30 @@
-"""Several real cores on one clock, joined by links that carry only what the test lets through.
+"""The Raft simulation, stepped by hand to force one exact interleaving.
 
-For schedules that need more than one real node. Every message waits in its link until `flow()`; a
-link can be held (a stalled connection: late, but in order), reset (what was in flight is lost) or
-cut. Disks are real journals, so a crashed node comes back with what it had on disk.
+The nodes are real `Consensus` objects on the network of `chaos.sim.raft`, but no event loop runs. A
+message waits in its pipe, a write waits at its disk, and a node stands still until the test moves
+it. A node has a letter, and a pair such as "ab" is the direction from a to b.
 """
 
 from __future__ import annotations
 
 import random
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from consensus_helpers import ListMachine
-from consensus_world import CLUSTER, ScriptedNetwork, build_core
 
-from cluster.consensus import ConsensusConfig, ProposalOutcome, Role
+from chaos.sim.raft.network import End, Fabric, Pipe
+from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
+from cluster.consensus.io_interfaces import OnDurable, RealHost
 from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
-from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import Recovered, read_journal, settle
-from cluster.consensus.network.mesh import Connected, Disconnected, Received
-from cluster.consensus.network.message_format import EMPTY, Append, Blob, Message
-from cluster.consensus.safety_guards import Guards
+from cluster.consensus.network.message_format import Append, FrameDecoder, Message
 from cluster.consensus.snapshots.file import file_name, write_content
-from cluster.consensus.snapshots.receive_and_install import align, choose_snapshot, restore
-from cluster.consensus.snapshots.store import SnapshotStore
+from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 STEP_S = 0.01
 
@@ -66,72 +62,77 @@ class NetDisk:
     def close(self) -> None:
         self.files.close()
 
+    abandon = close
 
-class NetNode(ScriptedNetwork):
-    """One core; made anew by every restart, over the same folder."""
+
+class SteppedFabric(Fabric):
+    """Connections that deliver nothing and never redial by themselves."""
+
+    def __init__(self) -> None:
+        super().__init__(cast(Any, self), random.Random(0), self)
+
+    def time(self) -> float:
+        return 0.0
+
+    def call_later(self, delay_s: float, call: Callable[..., None], *args: Any, **_: Any) -> None:
+        """Takes the place of the event loop: both ends learn of a connection's changes at once."""
+        call(*args)
+
+    def is_cut(self, pipe: Pipe) -> bool:
+        return True
+
+    def _ignore(self, *arguments: Any) -> None: ...
+
+    call_soon = _dial_later = on_sent = on_taken = _ignore
+
+
+class SteppedHost(RealHost):
+    def __init__(self, node: NetNode, fabric: Fabric, *, binds_folders: bool) -> None:
+        self._node = node
+        self.end = End(fabric, cast(Any, node), lambda: None, {})
+        if not binds_folders:  # Leaders then write no entries but their no-ops.
+            self.end.folder = lambda peer: ""  # type: ignore[method-assign]
+
+    def open_network(self, *unused: object) -> End:
+        return self.end
+
+    def open_disk(self, files: SegmentFiles, on_durable: OnDurable, on_error: object) -> NetDisk:
+        self._node.disk = NetDisk(files, lambda batch: on_durable(batch, 0.0, 0, 0))
+        return self._node.disk
+
+    async def offload(self, job: Callable[[], Any]) -> Any:
+        return job()
+
+
+class NetNode(Consensus):
+    """One process of a node. It recovers from its folder like any other, but has no timer."""
+
+    context = None  # The fabric asks for it.
+    disk: NetDisk
 
     def __init__(self, net: Net, config: ConsensusConfig) -> None:
-        super().__init__()
-        self.net = net
-        self.config = config
-        self.id = config.node_id
+        self.id, self.snapshots = config.node_id, config.data_dir / "snapshots"
         self.fatal: list[str] = []
         self.outcomes: dict[bytes, ProposalOutcome] = {}
         self.machine = ListMachine()
-        journal_folder, self.snapshots = config.data_dir / "journal", config.data_dir / "snapshots"
-        for folder in (journal_folder, self.snapshots):
-            folder.mkdir(parents=True, exist_ok=True)
-        store = SnapshotStore(FILES, self.snapshots, CLUSTER)
-        found = read_journal(FILES, journal_folder, CLUSTER)
-        guards = Guards(config.disabled_guards)
-        snapshot = choose_snapshot(store, found, guards)
-        settle(FILES, journal_folder, found, guards)
-        if snapshot is not None:
-            restore(self.machine, store, snapshot)
-        applied = snapshot.index if snapshot is not None else 1
-        self.journal = Journal(found, applied, guards)
-        files = open_files(journal_folder, found)
-        self.disk = NetDisk(files, self._on_durable)
-        self.journal.attach(self.disk)
-        if guards.on("b3_align"):
-            align(self.journal, snapshot)
-        members = store.members(snapshot) if snapshot is not None else None
-        config = replace(config, on_fatal=self.fatal.append)
-        self.core = build_core(config, self.machine, self.journal, self, store, applied, members)
-        for peer in config.peers:
-            if self.epoch(peer):
-                self.inbox.append(Connected(peer, self.epoch(peer)))
+        host = SteppedHost(self, net.fabric, binds_folders=net.binds_folders)
+        super().__init__(
+            replace(config, on_fatal=self.fatal.append), self.machine, self._ignore, host
+        )
+        run_virtual(self.start())
+        assert self._core is not None and self._core.installer is not None
+        self.core, self.journal, self.end = self._core, self._core.journal, host.end
+        self._core.installer.run_aside = lambda job: job()
 
-    def _on_durable(self, batch: Batch) -> None:
-        self.core.on_durable(batch)
+    def _ignore(self, *arguments: Any) -> None: ...
 
-    # What the core asks of a network ---------------------------------------------------------
+    wake = _tick = _notify_role = _ignore
 
-    def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
-        epoch = self.epoch(peer)
-        if epoch:
-            self.net.links[self.id, peer].append((epoch, message, b"".join(blob.parts)))
-        return epoch > 0
+    def _run(self) -> None:
+        self.core.run()
 
-    def epoch(self, peer: str) -> int:
-        return self.net.epoch(self.id, peer)
-
-    # What tests look at and do ---------------------------------------------------------------
-
-    def take(self, event: Received) -> None:
-        """As the real network hands on what comes alone."""
-        if self.inbox or not self.core.note(event):
-            self.inbox.append(event)
-            if not self.core.try_fast_path():
-                self.core.run()
-
-    @property
-    def role(self) -> Role:
-        return self.core.engine.role()
-
-    @property
-    def term(self) -> int:
-        return self.core.engine.term
+    def _verify(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        done(job())
 
     @property
     def commit(self) -> int:
@@ -160,6 +161,14 @@ class NetNode(ScriptedNetwork):
             self.core.propose(entry, done)
             self.core.run()  # an entry of its own message
 
+    def write_log(self, terms: list[int], term: int) -> None:
+        """Stores a current term, and entries with these terms from index 2 on."""
+        self.journal.setCurrentTerm(max([term, *terms]), None)
+        for index, at in enumerate(terms, start=2):
+            self.journal.add(b"\x00%d:%d" % (index, at), index, at)
+        self.journal.kick()
+        self.disk.finish()
+
     def campaign(self) -> None:
         """Its election timeout is over, and nobody it could ask heard a leader lately."""
         self.core.engine.deadline = 0.0
@@ -174,7 +183,7 @@ class NetNode(ScriptedNetwork):
             chunks = self.machine.snapshot()
             write_content(
                 file,
-                cluster=CLUSTER,
+                cluster=self.end.cluster_id,
                 index=index,
                 term=term,
                 members=self.core.roster.at(index),
@@ -187,8 +196,6 @@ class NetNode(ScriptedNetwork):
 class Net:
     """Nodes "a:1", "b:1", ...; one call of `flow()` delivers until nothing is left."""
 
-    node_type: type[NetNode] = NetNode
-
     def __init__(
         self,
         monkeypatch: pytest.MonkeyPatch,
@@ -198,16 +205,14 @@ class Net:
         disabled: Iterable[str] = (),
         logs: dict[str, list[int]] | None = None,
         terms: dict[str, int] | None = None,
+        binds_folders: bool = False,
         **settings: Any,
     ) -> None:
         self.now = 100.0
         monkeypatch.setattr("pysyncobj.syncobj.monotonicTime", lambda: self.now)
         monkeypatch.setattr("pysyncobj.syncobj.random", random.Random(count))
-        self.links: dict[tuple[str, str], deque[tuple[int, Message, bytes]]] = defaultdict(deque)
-        self.held: set[tuple[str, str]] = set()
-        self._epochs: dict[frozenset[str], int] = {}
-        self._down: set[str] = set()
-        self._newest = 0
+        monkeypatch.setattr("cluster.consensus.raft_node.call_after_delay", lambda work: work())
+        self.fabric, self.binds_folders = SteppedFabric(), binds_folders
         ids = [f"{letter}:1" for letter in "abcdefghi"[:count]]
         self.configs = {
             node_id: ConsensusConfig(
@@ -216,19 +221,19 @@ class Net:
                 tuple(other for other in ids if other != node_id),
                 folder / node_id[0],
                 disabled_guards=frozenset(disabled),
+                fsync=False,
+                segment_bytes=1 << 20,
                 **settings,
             )
             for node_id in ids
         }
         for letter in sorted({*(logs or {}), *(terms or {})}):
             log, term = (logs or {}).get(letter, []), (terms or {}).get(letter, 0)
-            write_log(self.configs[f"{letter}:1"], log, term)
-        self.nodes: dict[str, NetNode] = {}
-        for node_id in ids:
-            self.nodes[node_id] = self.node_type(self, self.configs[node_id])
-        for position, one in enumerate(ids):
-            for other in ids[position + 1 :]:
-                self.connect(one, other)
+            node = NetNode(self, self.configs[f"{letter}:1"])
+            node.write_log(log, term)
+            node.abort()
+        self.nodes = {node_id: NetNode(self, self.configs[node_id]) for node_id in ids}
+        self.connect_all()
         self.run()
 
     def __getitem__(self, letter: str) -> NetNode:
@@ -236,30 +241,25 @@ class Net:
 
     # Links -----------------------------------------------------------------------------------
 
-    def epoch(self, one: str, other: str) -> int:
-        return self._epochs.get(frozenset((one, other)), 0)
-
     def connect(self, one: str, other: str) -> None:
-        self._newest += 1
-        self._epochs[frozenset((one, other))] = self._newest
-        for here, there in ((one, other), (other, one)):
-            if here in self.nodes:
-                self.nodes[here].inbox.append(Connected(there, self._newest))
+        self.fabric.dial(one, other)
+
+    def connect_all(self) -> None:
+        for one, other in combinations(sorted(self.nodes), 2):
+            self.connect(one, other)
 
     def disconnect(self, one: str, other: str) -> None:
         """Both ends are told; what was in flight is lost."""
-        epoch = self._epochs.pop(frozenset((one, other)), 0)
-        for here, there in ((one, other), (other, one)):
-            self.links[here, there].clear()
-            if epoch and here in self.nodes:
-                self.nodes[here].inbox.append(Disconnected(there, epoch))
+        self.fabric.reset_between(one, other)
 
-    def hold(self, *letters: str) -> None:
+    def hold(self, *pairs: str) -> None:
         """hold("ab"): what a sends to b waits, as in a stalled connection."""
-        self.held |= {(f"{pair[0]}:1", f"{pair[1]}:1") for pair in letters}
+        for pair in pairs:
+            self.fabric.cut(*ids_of(pair))
 
-    def release(self, *letters: str) -> None:
-        self.held -= {(f"{pair[0]}:1", f"{pair[1]}:1") for pair in letters}
+    def release(self, *pairs: str) -> None:
+        for pair in pairs:
+            self.fabric.cuts.pop(ids_of(pair), None)
 
     def isolate(self, letter: str) -> None:
         """Both directions of all links of a node stall; nobody is told."""
@@ -268,24 +268,23 @@ class Net:
                 self.hold(letter + other[0], other[0] + letter)
 
     def heal(self) -> None:
-        self.held.clear()
+        self.fabric.heal_all()
+
+    def pipe(self, pair: str) -> Pipe:
+        return next(pipe for pipe in self.fabric.pipes() if pipe.direction == ids_of(pair))
 
     def waiting(self, pair: str) -> list[Message]:
-        return [message for _, message, _ in self.links[f"{pair[0]}:1", f"{pair[1]}:1"]]
+        frames = b"".join(frame for _, frame in self.pipe(pair).queue)
+        return [message for message, _ in FrameDecoder().feed(frames)]
 
     def inject(self, pair: str, message: Message) -> None:
         """A message of the test's own, on the current connection."""
-        source, target = f"{pair[0]}:1", f"{pair[1]}:1"
-        self.links[source, target].append((self.epoch(source, target), message, b""))
+        self.fabric.forge(*ids_of(pair), message)
 
     def deliver(self, pair: str, count: int = 1) -> None:
-        """The next messages of one link, held or not, in order; the receiver runs after each, as
-        long as that needs it."""
-        source, target = f"{pair[0]}:1", f"{pair[1]}:1"
+        """Delivers the next messages of one direction, even if it is held."""
         for _ in range(count):
-            epoch, message, blob = self.links[source, target].popleft()
-            if target in self.nodes:
-                self.nodes[target].take(Received(source, epoch, message, blob))
+            self.pipe(pair).deliver()
 
     # Nodes -----------------------------------------------------------------------------------
 
@@ -302,10 +301,10 @@ class Net:
         busy = True
         while busy:
             busy = self.run()
-            for (source, target), queue in list(self.links.items()):
-                while queue and (source, target) not in self.held:
+            for pipe in self.fabric.pipes():
+                while pipe.queue and pipe.direction not in self.fabric.cuts:
                     busy = True
-                    self.deliver(source[0] + target[0])
+                    pipe.deliver()
 
     def pass_time(self, seconds: float) -> None:
         for _ in range(round(seconds / STEP_S)):
@@ -314,17 +313,11 @@ class Net:
 
     def crash(self, letter: str) -> None:
         """What was not on disk is lost, and so is what was in flight."""
-        node_id = f"{letter}:1"
-        node = self.nodes.pop(node_id)
-        node.core.halted = True
-        node.disk.close()
-        for other in self.configs:
-            if other != node_id:
-                self.disconnect(node_id, other)
+        self.nodes.pop(f"{letter}:1").abort()
 
     def restart(self, letter: str) -> NetNode:
         node_id = f"{letter}:1"
-        node = self.nodes[node_id] = self.node_type(self, self.configs[node_id])
+        node = self.nodes[node_id] = NetNode(self, self.configs[node_id])
         for other in self.nodes:
             if other != node_id:
                 self.connect(node_id, other)
@@ -364,24 +357,8 @@ class Net:
         }
 
 
-def open_files(folder: Path, found: Recovered) -> SegmentFiles:
-    return SegmentFiles(FILES, folder, CLUSTER, found, 1 << 20, fsync=False)
-
-
-def write_log(config: ConsensusConfig, terms: list[int], term: int) -> None:
-    """A journal folder whose entries (from index 2 on) have these terms."""
-    folder = config.data_dir / "journal"
-    folder.mkdir(parents=True)
-    journal = Journal(Recovered(), 1)
-    files = open_files(folder, Recovered())
-    disk = NetDisk(files, lambda batch: None)
-    journal.attach(disk)
-    journal.setCurrentTerm(max([term, *terms]), None)
-    for index, at in enumerate(terms, start=2):
-        journal.add(b"\x00%d:%d" % (index, at), index, at)
-    journal.kick()
-    disk.finish()
-    disk.close()
+def ids_of(pair: str) -> tuple[str, str]:
+    return f"{pair[0]}:1", f"{pair[1]}:1"
 
 
 def appends_in(messages: Iterable[Message]) -> list[Append]:
