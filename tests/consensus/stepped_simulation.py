@@ -120,9 +120,9 @@ class NetNode(Consensus):
             replace(config, on_fatal=self.fatal.append), self.machine, self._ignore, host
         )
         run_virtual(self.start())
-        assert self._core is not None and self._core.installer is not None
+        assert self._core is not None and self._core.events.installer is not None
         self.core, self.journal, self.end = self._core, self._core.journal, host.end
-        self._core.installer.run_aside = lambda job: job()
+        self._core.events.installer.run_aside = lambda job: job()
 
     def _ignore(self, *arguments: Any) -> None: ...
 
@@ -213,6 +213,7 @@ class Net:
         monkeypatch.setattr("pysyncobj.syncobj.random", random.Random(count))
         monkeypatch.setattr("cluster.consensus.raft_node.call_after_delay", lambda work: work())
         self.fabric, self.binds_folders = SteppedFabric(), binds_folders
+        self.held: set[tuple[str, str]] = set()  # `flow` leaves out these directions.
         ids = [f"{letter}:1" for letter in "abcdefghi"[:count]]
         self.configs = {
             node_id: ConsensusConfig(
@@ -254,12 +255,10 @@ class Net:
 
     def hold(self, *pairs: str) -> None:
         """hold("ab"): what a sends to b waits, as in a stalled connection."""
-        for pair in pairs:
-            self.fabric.cut(*ids_of(pair))
+        self.held |= {*map(ids_of, pairs)}
 
     def release(self, *pairs: str) -> None:
-        for pair in pairs:
-            self.fabric.cuts.pop(ids_of(pair), None)
+        self.held -= {*map(ids_of, pairs)}
 
     def isolate(self, letter: str) -> None:
         """Both directions of all links of a node stall; nobody is told."""
@@ -268,7 +267,7 @@ class Net:
                 self.hold(letter + other[0], other[0] + letter)
 
     def heal(self) -> None:
-        self.fabric.heal_all()
+        self.held.clear()
 
     def pipe(self, pair: str) -> Pipe:
         return next(pipe for pipe in self.fabric.pipes() if pipe.direction == ids_of(pair))
@@ -302,7 +301,7 @@ class Net:
         while busy:
             busy = self.run()
             for pipe in self.fabric.pipes():
-                while pipe.queue and pipe.direction not in self.fabric.cuts:
+                while pipe.queue and pipe.direction not in self.held:
                     busy = True
                     pipe.deliver()
 

@@ -186,6 +186,9 @@ def test_b3_a_snapshot_that_outran_the_log_counts_as_log(
     """
     logs = {letter: [1, 1, 1] for letter in "abc"}
     net = Net(monkeypatch, tmp_path, logs=logs, disabled=off(guarded, "b3_align"))
+    # Trimming an unaligned log at the start would raise an error before the node can vote.
+    if not guarded:
+        monkeypatch.setattr(Journal, "trailing_index", lambda journal, *_: journal.first_index)
     net.crash("a")
     with (tmp_path / "a" / "snapshots" / file_name(9, 2)).open("wb") as file:
         chunks = [(1).to_bytes(4, "big"), b"x"] * 8

@@ -187,7 +187,7 @@ def test_a5_an_install_claims_no_more_than_the_snapshot(make: MakeNet, guarded: 
     net = make(3, *disabled, logs={"b": [1, 1, 1, 1, 1]}, terms={"a": 1})
     b = net["b"]
     data = snapshot_bytes(b.snapshots / "made", b.end.cluster_id, 3, 1)
-    net["a"].end.send("b:1", SnapshotChunk(2, 1, 3, 1, len(data), 0), Blob.of(data))
+    net["a"].end.send("b:1", SnapshotChunk(2, 1, 3, 1, len(data), 0), Blob.of((data,)))
     net.hold("ba")
     net.deliver("ab")
     net.flow()

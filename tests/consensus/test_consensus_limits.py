@@ -144,11 +144,11 @@ def test_e3_each_entry_is_sent_once_whatever_the_round_trip(
         net.now += 0.001
         a.propose(b"%d" % tick)
         net.flow()
-        due.append(len(net.waiting("ba")))
+        due.append(len(net.pipe("ba").queue))
         if tick >= round_trip:  # what b and c answered so many ticks ago arrives now
             late = due.pop(0)
             for pair in ("ba", "ca"):
-                net.deliver(pair, min(late, len(net.waiting(pair))))
+                net.deliver(pair, min(late, len(net.pipe(pair).queue)))
             due = [max(0, waiting - late) for waiting in due]
     net.heal()
     net.pass_time(0.1)

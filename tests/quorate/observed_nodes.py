@@ -36,7 +36,7 @@ from cluster.node import Node
 from quorate import Handle, Scheduler, Worker
 from quorate.testing.simulation import cluster as simulated_cluster
 from quorate.testing.simulation.network import Line
-from quorate.testing.simulation.node import SimulatedNode
+from quorate.testing.simulation.node import MemoryHistory, SimulatedNode
 from quorate.testing.simulation.process_task_tracking import Process
 from quorate.testing.simulation.time_and_fault_control import World, simulate
 from quorate.testing.simulation.worker import SimulatedWorker
@@ -183,7 +183,8 @@ class ObservedNode(Observer):
 
     @asynccontextmanager
     async def running(self, folder: Path, **settings: Any) -> AsyncIterator[None]:
-        node = ScriptedNode(folder, **settings)
+        with patch.object(ScriptedNode, "open_history", MemoryHistory):  # `job` reads no file.
+            node = ScriptedNode(folder, **settings)
         self.observe(node.app, 0)
         async with TestClient(TestServer(node.app)) as client:
             self.api = Api(node, client)

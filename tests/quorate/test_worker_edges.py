@@ -13,7 +13,7 @@ from msgspec.msgpack import decode as unpack
 from observed_nodes import ObservedCluster, ObservedNode, StartWorker, simulation
 
 from quorate import Context, Scheduler, Worker
-from quorate.executors import Tools, executors_for
+from quorate.executors import BUILT_IN, Tools, executors_for
 from quorate.wire.frames.from_node import Assignment
 from quorate.worker import WorkerAborted
 from quorate.worker.report_queue import ReportQueue
@@ -339,12 +339,12 @@ async def test_a_worker_says_what_it_runs(
 
 async def test_an_unknown_task_is_final_and_names_what_is_known() -> None:
     outbox = ReportQueue()
-    runner = Runner(executors_for([], Tools(1)), outbox, 1)
+    runner = Runner({"simulate": BUILT_IN["simulate"](Tools(1))}, outbox, 1)
     runner.start([Assignment(1, 1, "nonsense")])
     await runner.wait_idle()
     ((kind, _, [(_, _, error_type, message, retryable, _)], _),) = map(unpack, outbox.frames())
     assert (kind, error_type, retryable) == ("failed", "unknown_task", False)
-    assert "this worker knows: command, http, simulate" in message
+    assert "this worker knows: simulate" in message
     assert "renamed, declare it with @app.task(name='" in message
 
 
