@@ -17,8 +17,8 @@ from chaos.forecast.day import DAY_S, HOUR_S, MIDNIGHT_MS, Day
 from chaos.forecast.lab import Lab
 from chaos.forecast.shop import Shop
 from chaos.forecast.studio import Studio
-from chaos.sim.chronicle import simulated_cluster
-from chaos.sim.node import SnapshotStorage
+from chaos.sim.harness import simulated_cluster
+from chaos.sim.snapshot_storage import SnapshotStorage
 from cluster.actors.alerts import evaluator
 from cluster.actors.time import time_corrector
 from cluster.actors.workers import failure_detector

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, cast
 
 import msgspec
 
-from chaos.sim.node import SETTINGS, SnapshotStorage
+from chaos.sim.snapshot_storage import SETTINGS, SnapshotStorage
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import AttemptError
 from cluster.history.job_rows_to_records import FinishedBatch

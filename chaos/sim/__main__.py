@@ -22,8 +22,8 @@ from chaos.sim.fast_paths import PATHS, counting, twin_for_each_node
 from chaos.sim.raft.regions import run_seed as run_regions
 from chaos.sim.raft.world import Shape
 from chaos.sim.raft.world import run_seed as run_raft
+from chaos.sim.schedules import few, many
 from chaos.sim.splits.world import run_seed as run_splits
-from chaos.sim.timetable import few, many
 from chaos.sim.world import run_seed as run_jobs
 
 WORLDS = {  # what each asks

@@ -26,7 +26,7 @@ from quorate.executors.base import Tools
 from quorate.executors.batched import Batched
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
     from quorate.wire.frames.from_node import Assignment
 

@@ -18,7 +18,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.worker import SimWorker
     from chaos.sim.world import World
     from cluster.machine.state import State
@@ -68,7 +68,7 @@ class Submissions(Checker):
     def _require_mortal(self, job: Job, ended: str) -> None:
         """Only a failed job can live, and end, again: a client may have revived it. Or one whose
         cancellation was taken back."""
-        is_undone = ended == "cancelled" and job.id in self._world.regretted
+        is_undone = ended == "cancelled" and job.id in self._world.undone
         if ended not in ("", "failed") and not is_undone:
             self._world.fail(f"job {job.id} lives or ends again after it was {ended}")
 
@@ -127,7 +127,7 @@ class Cancellations(Checker):
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         for finished in effects.jobs_finished:
             job = finished.job
-            if job.id in self._world.regretted:
+            if job.id in self._world.undone:
                 continue
             if self._status.get(job.id) == lifecycle.CANCELLED:
                 self._world.fail(f"job {job.id} ended as {job.state} after it was cancelled")
@@ -298,7 +298,7 @@ class Agreement(Checker):
         lost = [
             k for k in assigned.items() if k not in worker.running and k not in worker.results.held
         ]
-        # What it has been told to stop may take long to do so, as in `holds`.
+        # What it has been told to stop may take long to do so, as in `mutual_exclusion`.
         running = worker.running.keys() - worker.stopping
         over = [k for k in sorted(running) if assigned.get(k[0]) != k[1]]
         return [(worker.name, *key) for key in lost + over]

@@ -22,7 +22,7 @@ from cluster.machine.commands import (
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 T = TypeVar("T")

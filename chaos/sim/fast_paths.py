@@ -37,7 +37,7 @@ from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 # A function, given by its owner and name, and a test of its result that shows a path was taken.

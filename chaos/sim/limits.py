@@ -28,7 +28,7 @@ from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import PARTS, RESOURCE, ResourceReservations, Wants
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 CUSTOMERS = ("c1", "c2", "c3")
@@ -68,7 +68,7 @@ async def _submit(node: SimNode, command: SubmitJobs, keyed: KeyJobs) -> Result:
     return await node.services.submissions.submit_alone(command, keyed)
 
 
-class Warden(SimClient):
+class LimitOperator(SimClient):
     """Sets limits, and others a little later. None is so low that the jobs would never end."""
 
     async def _work(self) -> None:

@@ -13,7 +13,7 @@ from cluster.machine.commands import SetTimeBack
 from cluster.machine.jobs import lifecycle
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 MINUTE_MS, HOUR_MS = 60_000, 3_600_000

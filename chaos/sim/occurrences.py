@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from chaos.sim.checkers import Checker
-from chaos.sim.timetable import Entry
+from chaos.sim.schedules import Entry
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.fire_and_replan import RAN_AHEAD
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX
@@ -20,7 +20,7 @@ from cluster.policy.timing import Occurrence, Omitted, walk
 from cluster.policy.timing.catchup import UNCOUNTED
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 LATE_MS = 2_000
@@ -74,7 +74,7 @@ class Book:
 
 
 class Occurrences(Checker):
-    """One checker for all schedules of the timetable."""
+    """One checker for all schedules of the schedules."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -108,7 +108,7 @@ class Occurrences(Checker):
         """Schedules that exist since this entry."""
         schedules = node.raft.state.tables.schedules
         self._known = len(schedules)
-        for entry in self._world.timetable.values():
+        for entry in self._world.schedules.values():
             row = schedules.get(entry.id)
             if row is not None and entry.id not in self.books:
                 self.books[entry.id] = Book(entry, row.accounted_ms, entry.overlap)

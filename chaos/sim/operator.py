@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from chaos.sim.client import RETRY, TIMEOUT_MS, SimClient, Unanswered
-from chaos.sim.timetable import CALENDAR, DAY_MS, Entry
+from chaos.sim.schedules import CALENDAR, DAY_MS, Entry
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.command_results import BackfillStarted, Done, Rejected, Result, Scheduled
 from cluster.machine.commands import (
@@ -30,7 +30,7 @@ from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import TimingError
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 SPEC = JobSpec("work", "default", 5, 2, RETRY, TIMEOUT_MS)
@@ -52,7 +52,7 @@ class Operator(SimClient):
         deeds = [self._pause, self._change, self._trigger, self._backfill, self._declare]
         while not self.stopped:
             await asyncio.sleep(self.world.rng.expovariate(self._pace))
-            entry = self.world.rng.choice(list(self.world.timetable.values()))
+            entry = self.world.rng.choice(list(self.world.schedules.values()))
             await self.world.rng.choice(deeds)(entry)
 
     async def _ask(self, work: Callable[[SimNode], Coroutine[Any, Any, Result]]) -> Result | None:
@@ -74,18 +74,18 @@ class Operator(SimClient):
 
     async def _insist_put_all(self) -> None:
         await self.insist(PutCalendar(CALENDAR, [], []))
-        for entry in list(self.world.timetable.values()):
+        for entry in list(self.world.schedules.values()):
             try:
                 result = await self._until_done(partial(_put, entry))
             except TimingError:  # the leader's clock is far ahead: all its times have passed there
                 await self.insist(DeleteSchedule(entry.id))
-                del self.world.timetable[entry.id]
+                del self.world.schedules[entry.id]
                 continue
             if not isinstance(result, Scheduled) and result is not Rejected.CONFLICT:
                 self.world.fail(f"schedule {entry.id} was answered {result!r}")
 
     async def delete_all(self) -> None:
-        for schedule_id in self.world.timetable:
+        for schedule_id in self.world.schedules:
             result = await self.insist(DeleteSchedule(schedule_id))
             if not isinstance(result, Done) and result is not Rejected.UNKNOWN_SCHEDULE:
                 self.world.fail(f"deleting {schedule_id} was answered {result!r}")

@@ -19,7 +19,7 @@ from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, HI
 from cluster.raft_state import BatchCallback, RaftState
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 NEW = HIGHEST_LEVEL

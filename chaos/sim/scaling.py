@@ -15,11 +15,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock, patch
 
-from chaos.sim.chronicle import simulated_cluster
 from chaos.sim.client import propose
+from chaos.sim.harness import simulated_cluster
 from chaos.sim.keda import Keda
-from chaos.sim.node import TARGET_S, SimNode, SnapshotStorage
-from chaos.sim.timetable import DAY_MS, few
+from chaos.sim.schedules import DAY_MS, few
+from chaos.sim.snapshot_storage import TARGET_S, SimNode, SnapshotStorage
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World
 from cluster.api.workers.scaling import pools_of, view_of
@@ -318,7 +318,9 @@ SCENARIOS: dict[str, tuple[Play, int, float]] = {  # nodes, and how long jobs us
 }
 
 
-@patch("chaos.sim.node.SNAPSHOT_ENTRIES", 1 << 40)  # A snapshot of so many jobs is slow.
+@patch(
+    "chaos.sim.snapshot_storage.SNAPSHOT_ENTRIES", 1 << 40
+)  # A snapshot of so many jobs is slow.
 @patch("cluster.actors.alerts.evaluator.REST", 0)  # Its pauses would depend on real CPU time.
 def play(name: str) -> list[tuple[str, bool]]:
     """What was seen, and whether it is as it should be."""

@@ -10,8 +10,8 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from chaos.sim.link import Connection
-from chaos.sim.node import WORKER_TTL_MS
+from chaos.sim.snapshot_storage import WORKER_TTL_MS
+from chaos.sim.websocket import Connection
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.settings import parse_address
 from quorate.testing.simulation.network import NoNetwork
@@ -19,7 +19,7 @@ from quorate.wire.frames import from_node
 from quorate.wire.frames.from_node import Assignment
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 Key = tuple[int, int]

@@ -32,20 +32,20 @@ from chaos.sim.checkers import (
     SameDigests,
     Submissions,
 )
-from chaos.sim.chronicle import Chronicle, live_through, shut_down, simulated_cluster
 from chaos.sim.client import SimClient
 from chaos.sim.fast_paths import BothWays, low_thresholds
-from chaos.sim.flows import FlowClient, Flows
-from chaos.sim.holds import ReallyHeld, SlowWorker
-from chaos.sim.limits import LABELS, KeyedClient, LimitsKept, Warden
+from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
+from chaos.sim.limits import LABELS, KeyedClient, LimitOperator, LimitsKept
+from chaos.sim.mutual_exclusion import MutualExclusion, SlowWorker
 from chaos.sim.nemesis import WRONG_MS_MAX, Nemesis
-from chaos.sim.node import SETTINGS, SimNode, SnapshotStorage
 from chaos.sim.occurrences import Occurrences
 from chaos.sim.operator import Operator, Reaper
-from chaos.sim.regrets import RegretfulClient, Regrets
 from chaos.sim.rollout import Rollout
-from chaos.sim.timetable import CALENDAR, LEAD_MS, Scene, few
+from chaos.sim.schedules import CALENDAR, LEAD_MS, Scene, few
+from chaos.sim.snapshot_storage import SETTINGS, SimNode, SnapshotStorage
+from chaos.sim.undo import UndoChecker, UndoClient
 from chaos.sim.worker import SimWorker
+from chaos.sim.workflows import FlowClient, Flows
 from cluster.actors.alerts import evaluator
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
@@ -87,7 +87,7 @@ class Report:
     moments: list[str] = field(default_factory=list)  # of workflows and locks at which leaders died
 
 
-class World(Chronicle):
+class World(Simulation):
     """Everything of one run. Parts call `fail` when something is wrong; the run then ends."""
 
     loop: SimulatedLoop
@@ -104,7 +104,7 @@ class World(Chronicle):
         flows: bool = False,
         limits: bool = False,
         batches: bool = False,
-        regrets: bool = False,
+        undo: bool = False,
         fast_paths: bool = True,
     ) -> None:
         super().__init__(cluster.loop, echo)
@@ -120,7 +120,7 @@ class World(Chronicle):
         self.slots_max = self.rng.choice((2, 8))
         self.scene = stage(self.rng)
         cluster.clock.epoch_ms = self.scene.moment_ms - LEAD_MS
-        self.timetable = {entry.id: entry for entry in self.scene.entries}
+        self.schedules = {entry.id: entry for entry in self.scene.entries}
         self.days: dict[str, frozenset[int]] = {CALENDAR: frozenset()}
         self.guard_ms = self.rng.choice((0, CLOCK_JUMP_MS))  # 0: clocks are followed blindly
         self.ledger = Ledger(cast(Any, Quorum(self.loop)), self.rng, nodes)
@@ -134,7 +134,7 @@ class World(Chronicle):
         self.requests: dict[str, int] = {}
         self.acked: dict[str, list[int]] = {}
         self.acked_cancels: dict[int, None] = {}
-        self.regretted: dict[int, bool] = {}  # whose cancellation is taken back, if still possible
+        self.undone: dict[int, bool] = {}  # whose cancellation is taken back, if still possible
         self.hours_jumped = 0  # by clocks of nodes, which ends what has a time
         self.truly_done: dict[tuple[int, int], None] = {}
         self.peaceful = False
@@ -156,11 +156,11 @@ class World(Chronicle):
             self.checkers.append(BothWays(self))
         self._has_flows = flows  # users of workflows and locks
         self._has_limits = limits
-        self.held = ReallyHeld(self) if flows or limits else None
+        self.held = MutualExclusion(self) if flows or limits else None
         if self.held is not None:
             self.checkers.append(self.held)
         self.batches = Batches(self) if batches else None
-        self._has_regrets = regrets
+        self._has_undo = undo
 
     # -- what parts say --------------------------------------------------------------------------
 
@@ -341,13 +341,16 @@ class World(Chronicle):
     def _more_users(self, clients: int) -> Sequence[SimClient]:
         if self._has_limits:
             self.checkers.append(LimitsKept(self))
-            return [Warden(self, "warden"), *(KeyedClient(self, f"k{n}") for n in range(clients))]
+            return [
+                LimitOperator(self, "warden"),
+                *(KeyedClient(self, f"k{n}") for n in range(clients)),
+            ]
         if self.batches is not None:
             self.checkers.append(self.batches)
             return [BatchClient(self, f"b{number}") for number in range(clients)]
-        if self._has_regrets:
-            self.checkers.append(Regrets(self))
-            return [RegretfulClient(self, f"r{number}") for number in range(clients)]
+        if self._has_undo:
+            self.checkers.append(UndoChecker(self))
+            return [UndoClient(self, f"r{number}") for number in range(clients)]
         if not self._has_flows:
             return list[SimClient]()
         users = [FlowClient(self, f"f{number}") for number in range(clients)]
@@ -420,13 +423,13 @@ def run_seed(
     flows: bool = False,
     limits: bool = False,
     batches: bool = False,
-    regrets: bool = False,
+    undo: bool = False,
     fast_paths: bool = True,
 ) -> Report:
     """Live through one history. The report lists what went wrong; empty is good."""
     with simulated_cluster() as cluster:
         world = World(
-            cluster, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, regrets,
+            cluster, seed, nodes, echo, stage, rolls, wanders, flows, limits, batches, undo,
             fast_paths,
         )  # fmt: skip
         with (
@@ -436,4 +439,4 @@ def run_seed(
             patch.object(evaluator, "REST", 0),  # Its pauses would depend on real CPU time.
         ):
             story, close = world.run(minutes, clients), partial(shut_down, cluster)
-            return live_through(world, story, world.report, close, ("quorate", "aiohttp"))
+            return run_simulation(world, story, world.report, close, ("quorate", "aiohttp"))

@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 import pytest
 
-from chaos.sim.chronicle import Chronicle, live_through, shut_down, simulated_cluster
+from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
 from cluster.api.errors import ProblemError
 from cluster.cells import directory_replication
 from cluster.cells.directory_replication import SyncAnswer, SyncRequest
@@ -66,7 +66,7 @@ def directory(cell: Cell) -> list[set[object]]:
     return [set(table.rows()) for table in found]
 
 
-class Workload(Chronicle):
+class Workload(Simulation):
     """One seeded run of a group of cells."""
 
     def __init__(self, cluster: Cluster[LazyStorage], seed: int, cells: int) -> None:
@@ -176,7 +176,7 @@ def simulate(seed: int, cells: int, tenants: int) -> Counter[str]:
         patch.object(CellRuntime, "_ask_home", ask_with_losses),
     ):
         load, close = Workload(cluster, seed, cells), partial(shut_down, cluster)
-        failures = live_through(load, load.run(tenants), load.failures.copy, close)
+        failures = run_simulation(load, load.run(tenants), load.failures.copy, close)
     assert not failures, "; ".join(failures)
     return load.counts
 

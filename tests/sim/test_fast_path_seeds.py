@@ -71,4 +71,4 @@ def test_a_fast_path_with_another_outcome_is_noticed(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(
         bulk_fast_paths.cancel, "attempt", lambda s, c, e: cancel(s, replace(c, reason="?"), e)
     )
-    assert "another outcome" in run_seed(1, MINUTES, regrets=True).failures[0]
+    assert "another outcome" in run_seed(1, MINUTES, undo=True).failures[0]

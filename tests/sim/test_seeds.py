@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim.timetable import many
+from chaos.sim.schedules import many
 from chaos.sim.world import run_seed
 
 SEEDS = int(os.environ.get("SEEDS", "4"))

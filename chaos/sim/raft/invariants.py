@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from chaos.sim.raft.promises import Promises
+from chaos.sim.raft.protocol_checks import ProtocolChecks
 from cluster.consensus import Role
 from cluster.consensus.inspection_for_tests import Mark, Probe
 from cluster.consensus.members.member_list import config_of
@@ -96,7 +96,7 @@ class Invariants:
         self._world = world
         self._is_lone = len(members) == 1
         self.shadows = {node_id: Shadow(node_id) for node_id in members}
-        self.promises = Promises(world, self.shadows)
+        self.protocol_checks = ProtocolChecks(world, self.shadows)
         self.leaders: dict[int, tuple[str, Life]] = {}
         self.committed: dict[int, Entry] = {}
         self.committed_in: list[tuple[int, int]] = []  # (term of who committed, highest index)
@@ -118,7 +118,7 @@ class Invariants:
     # What leaves a node --------------------------------------------------------------------
 
     def on_sent(self, life: Life, peer: str, message: Message) -> None:
-        self.promises.on_sent(life, peer, message)
+        self.protocol_checks.on_sent(life, peer, message)
         if isinstance(message, AppendReply):
             if message.success:
                 self._check_promise(life, message)
@@ -139,7 +139,7 @@ class Invariants:
 
     def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None:
         """A vote counts when it arrives."""
-        self.promises.on_taken(life, peer, epoch, message)
+        self.protocol_checks.on_taken(life, peer, epoch, message)
         if isinstance(message, VoteReply):
             key = (life.id, life.node.lives, message.term)
             self._voters.setdefault(key, {})[peer] = None
@@ -219,7 +219,7 @@ class Invariants:
         probe = life.probe
         if probe is None:
             return
-        self.promises.look(life, probe)
+        self.protocol_checks.look(life, probe)
         mark = probe.mark()
         shadow = self.shadows[life.id]
         shadow.heard_before, shadow.heard = shadow.heard, probe.leader_contact_at
@@ -230,7 +230,7 @@ class Invariants:
         elif mark == before:
             return
         else:
-            self.promises.check_suffix(life, probe)
+            self.protocol_checks.check_suffix(life, probe)
         shadow.mark = mark
         if before is None or mark[5] != before[5] or mark[6] != before[6]:
             self._compare_log(life, shadow, probe)
@@ -310,7 +310,7 @@ class Invariants:
             shadow.terms.append(own)
             configuration = config_of(content)
             if configuration is not None and probe.mark()[:3:2] == (own, Role.LEADER):
-                self.promises.check_change(life, probe, index, configuration)
+                self.protocol_checks.check_change(life, probe, index, configuration)
 
     def _check_cut(self, life: Life, shadow: Shadow, probe: Probe, keeps: int) -> None:
         """In the term in which it acknowledged an entry, no follower gives it up."""

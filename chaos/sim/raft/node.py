@@ -137,7 +137,7 @@ class Machine:
 
     def _named(self, path: Path) -> None:
         if self.life is not None:
-            self.world.housekeeping.named(self.life, path)
+            self.world.resource_checks.named(self.life, path)
 
 
 class Busy(RaftState):
@@ -237,7 +237,7 @@ class Life:
 
     def _work_off(self) -> None:
         """The world goes on until it is as late as the node believes."""
-        self.node.world.housekeeping.turn_took(self, self.node.clock.spent_s)
+        self.node.world.resource_checks.turn_took(self, self.node.clock.spent_s)
         self.is_busy = True
         self.freeze()
         loop = self.node.world.loop

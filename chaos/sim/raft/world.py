@@ -13,18 +13,18 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, cast
 
-from chaos.sim.chronicle import Chronicle, live_through
 from chaos.sim.disk import Everything, MemoryStorage, Nothing, Whims
+from chaos.sim.harness import Simulation, run_simulation
 from chaos.sim.raft.clients import Users
 from chaos.sim.raft.clocks import SimSurroundings
 from chaos.sim.raft.digests import Digests
-from chaos.sim.raft.housekeeping import Housekeeping
 from chaos.sim.raft.invariants import Invariants
 from chaos.sim.raft.loop import NodeLoop
 from chaos.sim.raft.nemesis import Nemesis
 from chaos.sim.raft.network import Fabric
 from chaos.sim.raft.node import Life, Machine, config_of
 from chaos.sim.raft.repair import Repair
+from chaos.sim.raft.resource_checks import ResourceChecks
 from chaos.sim.raft.scripts import Scripts
 from cluster.consensus.network.message_format import Message
 from cluster.consensus.pysyncobj_patches import surround
@@ -81,7 +81,7 @@ class Report:
     tail: list[str] = field(default_factory=list)
 
 
-class World(Chronicle):
+class World(Simulation):
     """Everything of one run. Parts call `fail` when something is wrong; the run then ends."""
 
     def __init__(
@@ -115,7 +115,7 @@ class World(Chronicle):
         self.size = count
         self.invariants = Invariants(self, everybody)
         self.invariants.members = members
-        self.housekeeping = Housekeeping(self)
+        self.resource_checks = ResourceChecks(self)
         self.has_damage = False  # some file was damaged at rest, or something on its way
         self.digests = Digests(self)
         self.users = Users(self)
@@ -157,7 +157,7 @@ class World(Chronicle):
             self.trace(f"  {life.id} > {peer} {message}")
         self.repair.on_sent(life, message)
         self.invariants.on_sent(life, peer, message)
-        self.housekeeping.on_sent(life, peer, message)
+        self.resource_checks.on_sent(life, peer, message)
         for overhear in list(self.eavesdroppers):
             overhear(life, peer, message)
 
@@ -169,7 +169,7 @@ class World(Chronicle):
         if self.repair.is_lost(life.node) or life.is_stopping:
             return  # it has nothing to keep any more, or does nothing any more
         self.invariants.look(life)
-        self.housekeeping.look(life)
+        self.resource_checks.look(life)
         self.digests.look(life)
         self.users.verify()
         if life.probe is not None and life.probe.waiting > self.waiting_max:
@@ -362,7 +362,7 @@ def live_in(world: World, seconds: float) -> Report:
     loop = world.loop
     surroundings = surround(SimSurroundings(loop, world.rng))
     try:  # the engine itself complains to the root
-        return live_through(
+        return run_simulation(
             world, world.run(seconds), world.report, lambda: _close(world, loop), ("quorate", "")
         )
     finally:

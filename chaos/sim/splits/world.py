@@ -20,7 +20,7 @@ from functools import partial
 from importlib.util import find_spec
 from random import Random
 
-from chaos.sim.chronicle import Chronicle, live_through, shut_down, simulated_cluster
+from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
 from chaos.sim.splits.raft_storage import RaftNode, RaftStorage, patch_nodes
 from chaos.sim.splits.tenants import PATIENCE_S, Tenant
 from cluster.cells.node_integration import departed_tenants
@@ -72,7 +72,7 @@ class Report:
     tail: list[str]
 
 
-class World(Chronicle):
+class World(Simulation):
     """Everything of one run. Parts call `fail` when something is wrong, and the run then ends."""
 
     loop: SimulatedLoop
@@ -433,4 +433,4 @@ def run_seed(seed: int, echo: bool = False, fast_paths: bool = True) -> Report:
         world = World(cluster, seed, echo, fast_paths)
         stack.enter_context(simulated_environment(cluster.clock, cluster.turns, seed))
         patch_nodes(stack, world)
-        return live_through(world, world.run(), world.report, world.stop, ("quorate", "aiohttp"))
+        return run_simulation(world, world.run(), world.report, world.stop, ("quorate", "aiohttp"))

@@ -20,14 +20,14 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.log import BeginUndo, Undo
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
 
 PART_JOBS = 8  # of one command, as thousands are elsewhere
 PARTS = 5
 
 
-class RegretfulClient(SimClient):
+class UndoClient(SimClient):
     """Submits many jobs, cancels them and takes it back, from the last act to the first or in any
     other order."""
 
@@ -57,7 +57,7 @@ class RegretfulClient(SimClient):
     async def _cancel_all(self) -> int:
         opened = await self.insist(BeginUndo("cancel jobs", self.name))
         assert isinstance(opened, Numbered), opened
-        self.world.regretted.update(dict.fromkeys(self._jobs, True))
+        self.world.undone.update(dict.fromkeys(self._jobs, True))
         dies_at = self.world.rng.randrange(0, len(self._jobs) + 1, PART_JOBS)
         for start in range(0, len(self._jobs), PART_JOBS):
             if start == dies_at and not self.world.peaceful:
@@ -88,11 +88,11 @@ class RegretfulClient(SimClient):
         known = (await self._leading()).raft.state.tables.undo_log.entries
         if undo_id in known or not self.world.hours_jumped:
             return False
-        self.world.regretted.update(dict.fromkeys(self._jobs, False))
+        self.world.undone.update(dict.fromkeys(self._jobs, False))
         return True
 
 
-class Regrets(Checker):
+class UndoChecker(Checker):
     """Jobs whose cancellation was taken back end in another way."""
 
     def __init__(self, world: World) -> None:
@@ -103,6 +103,6 @@ class Regrets(Checker):
         self._ended.update((each.job.id, each.job.state) for each in effects.jobs_finished)
 
     def at_end(self) -> None:
-        for job_id, is_possible in self._world.regretted.items():
+        for job_id, is_possible in self._world.undone.items():
             if is_possible and self._ended.get(job_id) == lifecycle.CANCELLED:
                 self._world.fail(f"job {job_id} stays cancelled after that was undone")

@@ -47,7 +47,7 @@ class Watched:
         self.streams: dict[str, Stream] = {}
 
 
-class Housekeeping:
+class ResourceChecks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._watched: dict[Life, Watched] = {}

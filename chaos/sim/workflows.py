@@ -30,7 +30,7 @@ from cluster.machine.workflows.step_readiness import Verdict, judge_with_nesting
 from cluster.machine.workflows.which_failures_are_handled import NOT_NEEDED, unhandled
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
     from cluster.machine.workflows.dag_index import Graph
     from cluster.machine.workflows.table import Workflow

@@ -51,7 +51,7 @@ class Manners:
         self.rounds: dict[tuple[str, int, int], tuple[int, int]] = {}  # lowest reset, how many
 
 
-class Promises:
+class ProtocolChecks:
     def __init__(self, world: World, shadows: Mapping[str, Shadow]) -> None:
         self._world = world
         self._shadows = shadows

@@ -21,7 +21,7 @@ from cluster.machine.workflows.table import WORKFLOWS
 from cluster.schedule_timing_types import COUNT_MAX
 
 if TYPE_CHECKING:
-    from chaos.sim.node import SimNode
+    from chaos.sim.snapshot_storage import SimNode
     from chaos.sim.world import World
     from quorate.wire.frames.from_node import Assignment
 
@@ -94,7 +94,7 @@ class Held(NamedTuple):
     due_ms: int  # when it has to be over
 
 
-class ReallyHeld(Checker):
+class MutualExclusion(Checker):
     """Compares at every start of an attempt."""
 
     def __init__(self, world: World) -> None:

@@ -27,7 +27,7 @@ TRACE_KEPT = 4_000
 MEMORY_FOLDER = Path("/dev/shm")
 
 
-class Chronicle:
+class Simulation:
     """Folds every event into a digest: two runs of a seed must agree in it. Whoever finds something
     wrong calls `fail`, and the run ends."""
 
@@ -67,7 +67,7 @@ class Chronicle:
 class _LoudLog(logging.Handler):
     """Whatever the product logs as an error fails the run: nothing may be swallowed."""
 
-    def __init__(self, world: Chronicle) -> None:
+    def __init__(self, world: Simulation) -> None:
         super().__init__()
         self._world = world
 
@@ -80,8 +80,8 @@ class _LoudLog(logging.Handler):
         self._world.fail(f"logged: {message} {error!r}")
 
 
-def live_through(
-    world: Chronicle,
+def run_simulation(
+    world: Simulation,
     story: Coroutine[Any, Any, None],
     report: Callable[[], R],
     close: Callable[[], None],
