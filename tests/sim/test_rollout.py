@@ -59,8 +59,8 @@ def go_on_whatever_the_level(patch: pytest.MonkeyPatch) -> None:
 # What is complained about, and where the search begins, so that CI does not wait.
 MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
     (propose_without_asking, "met AssignRun", 2),
-    (raise_without_asking, f"the level was raised to {NEW} without", 11),
-    (go_on_whatever_the_level, "its release knows", 22),
+    (raise_without_asking, f"the level was raised to {NEW} without", 1),
+    (go_on_whatever_the_level, "its release knows", 3),
 )
 
 

@@ -40,7 +40,7 @@ def test_occurrences_run_once_or_are_written_down_once() -> None:
     "seed", [1, 105, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in (2, 3, 302))]
 )
 def test_nothing_is_lost_while_all_clocks_are_wrong(seed: int) -> None:
-    """They are followed for a while, and time is set back. The last ones failed once."""
+    """They are followed for a while, and time is set back."""
     assert run_seed(seed, MINUTES if seed < 100 else 2.0, wanders=True).failures == []
 
 

@@ -11,15 +11,12 @@ SEEDS_MAX = 40
 MINUTES = 1.0
 # Where the search begins for faults that need a rare coincidence, so that CI does not wait.
 BEGIN = {
-    "fire_without_compare": 11,
-    "forget_what_is_late": 18,
-    "ignore_lost_answers": 15,
     "keep_missing_assignments": 4,
-    "keep_the_credit": 111,
-    "no_attempt_fence": 20,
-    "push_what_was_cancelled": 23,
-    "restore_without_ready_queues": 38,
-    "truncate_before_the_history": 46,
+    "keep_the_credit": 7,
+    "no_attempt_fence": 3,
+    "queue_up_again": 4,
+    "restore_without_ready_queues": 3,
+    "skip_what_a_pause_missed": 3,
 }
 
 
