@@ -91,7 +91,7 @@ def _incident(services: Services, row: Incident) -> IncidentView:
     text = RUN_FAILED if quotes_output and not WHO.get().sees_payloads else row.text
     return IncidentView(
         str(row.id), shown(row.alert), shown(row.subject) or None, text,
-        time_field(row.began_ms), time_field(row.fired_ms), time_field(row.told_ms),
+        time_field(row.began_ms), time_field(row.fired_ms), time_field(row.notified_ms),
         time_field(row.over_ms), list(map(str, job_ids)), time_field(response.acknowledged_ms),
         response.acknowledged_by or None, time_field(response.escalated_ms),
     )  # fmt: skip

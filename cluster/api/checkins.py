@@ -55,7 +55,7 @@ Ending = Annotated[
 ]
 
 
-class HearQuery(Query, forbid_unknown_fields=True, frozen=True):
+class PingQuery(Query, forbid_unknown_fields=True, frozen=True):
     """The query of a GET that writes. It is not a `ReadQuery`, so the leader answers it."""
 
 
@@ -124,7 +124,7 @@ PLACES = {"name": AddressName, "secret": Label}
 
 
 @routes.add("GET", SUCCESS, "Report a successful run", places=PLACES, **SIGNAL_ROUTE_OPTIONS)
-async def hear_success(call: Call[None, HearQuery]) -> None:
+async def hear_success(call: Call[None, PingQuery]) -> None:
     """The URL is the check-in's `path`. HEAD has the same effect."""
     await _record_ping(call, "success")
 
@@ -146,7 +146,7 @@ async def hear_text(call: Call[None, Query]) -> None:
     "GET", f"{SUCCESS}/{{ending}}", "Report the start or end of a run",
     places={**PLACES, "ending": Ending}, **SIGNAL_ROUTE_OPTIONS,
 )  # fmt: skip
-async def hear_ending(call: Call[None, HearQuery]) -> None:
+async def hear_ending(call: Call[None, PingQuery]) -> None:
     """Records the start or the end of a run. For example, `backup.sh; curl -fsS .../$?` reports the
     exit code."""
     await _record_ping(call, _signal(call.path("ending")))

@@ -160,7 +160,7 @@ def _queue(result: QueueResult) -> wire.QueueForecast:
         )
     left = result.left
     if is_known and (result.empty_ms is not None or left):
-        unsure += result.few
+        unsure += result.sample_warnings
     return wire.QueueForecast(
         shown(result.queue), result.waiting,
         _time(result.empty_ms) if is_known else None,
@@ -175,7 +175,7 @@ def _run(result: RunResult) -> wire.RunForecast:
     if result.waits_for:
         unsure.append(result.waits_for)
     elif is_known and (result.end_ms is not None or result.in_time is False):
-        unsure += [*result.guesses, *result.few]
+        unsure += [*result.guesses, *result.sample_warnings]
     return wire.RunForecast(
         result.what, shown(result.name), _time(result.start_ms),
         _time(result.end_ms) if is_known else None,

@@ -116,7 +116,7 @@ class LabJobRequest(Struct, forbid_unknown_fields=True):
     when the job runs. A failed attempt is repeated after 2, 4, 8 ... seconds."""
 
     RULES = Rules(
-        any_given("name", "job_type", told=NO_TYPE, at="/job_type"),
+        any_given("name", "job_type", message=NO_TYPE, at="/job_type"),
         not_both("delay_seconds", "cron_expression"),
         Rule(_job_type_error, lambda kind: FITS_TYPE),
     )

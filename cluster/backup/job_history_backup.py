@@ -207,7 +207,7 @@ class HistoryRestorer:
 
     def _add_steps(self, row: StoredSteps) -> None:
         self._steps.append(row)
-        self._step_bytes += len(row.said)
+        self._step_bytes += len(row.compressed)
         if self._step_bytes >= step_journals.PAGE_BYTES:
             self._write(0)
 

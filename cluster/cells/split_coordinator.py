@@ -197,7 +197,7 @@ class Splitter:
         if row is None:
             return
         if row.stage == "copying":
-            if row.life != state.first_own_id or ineligible_tenants(state, row.tenants):
+            if row.incarnation != state.first_own_id or ineligible_tenants(state, row.tenants):
                 log.warning(
                     "The split into %s is cancelled, because this cell was restored or a tenant "
                     "was deleted.", row.cell,
@@ -208,7 +208,7 @@ class Splitter:
             return
         if row.stage == "founding":
             await self._await_founding(row)
-        elif row.life == state.first_own_id:
+        elif row.incarnation == state.first_own_id:
             await self._reserve(row, ())
         for member in self._raft.consensus.members().members:
             if member.id in row.members and member.standing == "learner":

@@ -47,12 +47,13 @@ _decode = msgspec.msgpack.Decoder(Function).decode
 
 
 class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A row of the table, as peers and backups carry it. `said` is a compressed `Function`."""
+    """A row of the table, as peers and backups carry it. `compressed` is a compressed
+    `Function`."""
 
     job_id: int
     queue: str
     finished_ms: int
-    said: bytes
+    compressed: bytes
 
     @classmethod
     def of(cls, job_id: int, queue: str, finished_ms: int, function: Function) -> StoredSteps:
@@ -60,7 +61,7 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     def function(self) -> Function:
         """Raises zlib.error or MsgspecError if the row is damaged."""
-        return _decode(zlib.decompress(self.said))
+        return _decode(zlib.decompress(self.compressed))
 
 
 class StepJournalHistory:
@@ -140,7 +141,7 @@ def page(db: sqlite3.Connection, after_id: int) -> list[StoredSteps]:
     with closing(db.execute(sql, (after_id, PAGE_ROWS))) as rows:
         for row in rows:
             found.append(StoredSteps(*row))
-            size += len(found[-1].said)
+            size += len(found[-1].compressed)
             if size >= PAGE_BYTES:
                 break
     return found

@@ -44,12 +44,12 @@ Number = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
 
 
 class Identity(Struct, array_like=True, frozen=True, gc=False):
-    """The cell that this cluster is. `confirmed_life` is the value that `State.first_own_id` had
-    when the directory was last known to be current. Every restore changes that value."""
+    """The cell that this cluster is. `confirmed_incarnation` is the value that `State.first_own_id`
+    had when the directory was last known to be current. Every restore changes that value."""
 
     name: CellName
     number: Number
-    confirmed_life: int = UNCONFIRMED
+    confirmed_incarnation: int = UNCONFIRMED
 
 
 class Cell(Struct, array_like=True, frozen=True, gc=False):
@@ -208,7 +208,7 @@ def first_id(number: int) -> int:
 def is_confirmed(state: State) -> bool:
     """Return whether the directory was checked against the other cells since the last restore."""
     own = identity(state)
-    return own is None or own.confirmed_life == state.first_own_id
+    return own is None or own.confirmed_incarnation == state.first_own_id
 
 
 def is_unused(state: State) -> bool:
@@ -340,7 +340,7 @@ def _merge(table: Any, rows: Iterable[Any], key: str) -> None:
 @reduces(ConfirmDirectory)
 def confirm_directory(state: State, command: ConfirmDirectory, effects: Effects) -> Result:
     own = identity(state) or Identity(HOME, 0)
-    state.tables[Identities].own = replace(own, confirmed_life=state.first_own_id)
+    state.tables[Identities].own = replace(own, confirmed_incarnation=state.first_own_id)
     _announce(state, effects)
     return DONE
 
@@ -361,7 +361,7 @@ RESOURCE_TYPE = ResourceType(
     tables=(Identities, Cells, Placements),
     commands=(JoinCells, CopyDirectory),
     audited={PutCell: "change", PlaceTenant: "change", ConfirmDirectory: "confirm"},
-    look=_audit_view,
+    audit_view=_audit_view,
     refusals={
         Rejected.UNKNOWN: ("unknown_cell", "No cell has this name. See `quorate cells list`."),
         Rejected.IN_USE: (

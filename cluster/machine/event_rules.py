@@ -90,7 +90,7 @@ RESOURCE_TYPE = named_resource_type(
     Rules,
     PutRule,
     DeleteRule,
-    look=_audit_view,
+    audit_view=_audit_view,
     sealed={PutRule: ("job", "when")},
     sealed_since=ISOLATION,
 )

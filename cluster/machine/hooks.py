@@ -67,7 +67,7 @@ RESOURCE_TYPE = named_resource_type(
     Hooks,
     PutHook,
     DeleteHook,
-    look=_audit_view,
+    audit_view=_audit_view,
     sealed={PutHook: ("secrets", "job")},
     sealed_since=ISOLATION,
 )

@@ -34,8 +34,8 @@ Members = Annotated[
 
 class Split(Struct, array_like=True, frozen=True, gc=False):
     """One split. `members` are the Raft addresses of the new cell's nodes. `cut_ms` is when the
-    tenants changed their cell, or 0 before that. `life` is `State.first_own_id` at the start, which
-    shows whether the cell was restored since.
+    tenants changed their cell, or 0 before that. `incarnation` is `State.first_own_id` at the
+    start, which shows whether the cell was restored since.
 
     The row without a `cell` lists tenants that were removed after a restore."""
 
@@ -43,7 +43,7 @@ class Split(Struct, array_like=True, frozen=True, gc=False):
     cell: str
     tenants: tuple[str, ...]
     members: tuple[str, ...] = ()
-    life: int = 0
+    incarnation: int = 0
     stage: Stage = "copying"
     cut_ms: Ms = 0
 
@@ -138,7 +138,7 @@ RESOURCE_TYPE = ResourceType(
     commands=(SplitOff, EndSplit, DropMoved),
     audited={BeginSplit: "split", CancelSplit: "cancel split"},
     reducers=("splitting.reducers",),
-    look=_audit_view,
+    audit_view=_audit_view,
     refusals={
         Rejected.CONFLICT: (
             "conflict",

@@ -43,7 +43,7 @@ from cluster.machine.jobs.keys.limit_key_table import JobKeys
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import KeyRecord, UniqueRecord
 from cluster.machine.jobs.links.notify_dependents_of_job_end import Watched
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
-from cluster.machine.jobs.lock_queues import Turns
+from cluster.machine.jobs.lock_queues import LockQueues
 from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, new_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
@@ -85,7 +85,7 @@ T = TypeVar("T", bound=AnyTable)
 # level and name, so a new table needs no entry here.
 FIRST_KINDS: tuple[type[AnyTable], ...] = (
     DeadLetters, Workers, Calendars, Controls, Openings, Keys, DependentTable, CallbackTable,
-    Limits, Starts, Audit, WorkflowTable, Locks, JobKeys, Turns, Tenants, Checkpoints, Secrets,
+    Limits, Starts, Audit, WorkflowTable, Locks, JobKeys, LockQueues, Tenants, Checkpoints, Secrets,
     Events, SignOns, Breakers, Alerts, Channels, Incidents, PayloadKeys, ScheduleLinkTable,
     AuditShares, AuditDefinitions, StoppingJobs,
 )  # fmt: skip
@@ -302,7 +302,7 @@ class Tables:
         self.dead, self.workers, self.calendars = self[DeadLetters], self[Workers], self[Calendars]
         self.controls, self.limits, self.starts = self[Controls], self[Limits], self[Starts]
         self.access, self.keys, self.tenants = self[Openings], self[Keys], self[Tenants]
-        self.job_keys, self.turns, self.locks = self[JobKeys], self[Turns], self[Locks]
+        self.job_keys, self.turns, self.locks = self[JobKeys], self[LockQueues], self[Locks]
         self.job_notes, self.spending = self[JobNotes], self[Spending]
         self.events, self.checkpoints = self[Events], self[Checkpoints]
         self.functions = self[Functions]

@@ -77,5 +77,5 @@ RESOURCE_TYPE = ResourceType(
         "time.set_back_reducer",
         "feature_level_upgrade",
     ),
-    look=_audit_view,
+    audit_view=_audit_view,
 )

@@ -105,6 +105,7 @@ class Context(Calls):
         "_waiters",
         "_work_done",
         "attempt",
+        "child_jobs",
         "failures",
         "has_sent",
         "in_process",
@@ -113,7 +114,6 @@ class Context(Calls):
         "logical_time",
         "max_retries",
         "name",
-        "offspring",
         "origin",
         "queue",
         "stop_at",
@@ -162,7 +162,7 @@ class Context(Calls):
         self.unawaited: UnawaitedCalls | None = None  # calls that may lack an `await`
         self.in_process: InProcess | None = None  # The steps of a function in a pool process.
         self._waiters: list[asyncio.Future[None]] | None = None
-        self.offspring: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
+        self.child_jobs: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
         self._log: BoundedLog | None = None
         self._logger: JobLogger | None = None
         self.told_progress: tuple[float | None, str | None] | None = None  # the latest
@@ -512,7 +512,7 @@ class Context(Calls):
         self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
         self.is_cleaning_up = False
         self._cancelled = True
-        for started in [*self.offspring.values()] if self.stop_reason == "cancelled" else ():
+        for started in [*self.child_jobs.values()] if self.stop_reason == "cancelled" else ():
             started.end()
         waiting = [waiter for waiter in self._waiters or () if not waiter.done()]
         for waiter in waiting:

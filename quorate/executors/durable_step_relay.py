@@ -49,7 +49,7 @@ class PipeStore(Store):
         return await self._answer(StepsAnswer, self._ask(after=after, news=news))
 
     def send_move(self, move: StepMove) -> Awaitable[MoveAnswer]:
-        return self._answer(MoveAnswer, self._ask(said=msgspec.json.encode(move)))
+        return self._answer(MoveAnswer, self._ask(move=msgspec.json.encode(move)))
 
     def _ask(self, **asked: Any) -> int:
         self._loop, number = asyncio.get_running_loop(), next(self._numbers)
@@ -132,8 +132,8 @@ class ProcessSteps:
         answer: MoveAnswer | StepsAnswer
         store = self._store = self._store or self._context.step_store()
         try:
-            if message.said:
-                move = msgspec.json.decode(message.said, type=StepMove)
+            if message.move:
+                move = msgspec.json.decode(message.move, type=StepMove)
                 await settled(self._context)
                 answer = await (
                     held(store, store.send_move) if move == ASKS else store.send_move(move)

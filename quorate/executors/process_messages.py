@@ -132,13 +132,13 @@ class UsageReport(msgspec.Struct, array_like=True, tag="measured"):
 
 
 class StoreRequest(msgspec.Struct, array_like=True, tag="ask"):
-    """A request to the step store: a move (`said`, a `StepMove` as JSON), or else a journal
+    """A request to the step store: a move (`move`, a `StepMove` as JSON), or else a journal
     read."""
 
     job_number: int
     attempt: int
     number: int
-    said: bytes = b""
+    move: bytes = b""
     after: int = 0
     news: bool = False
 

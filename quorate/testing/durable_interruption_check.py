@@ -40,9 +40,9 @@ SHOWN_CHARS = 200
 
 
 class Outcome(NamedTuple):
-    """How one run of the function ended. `told` describes that as the end of a sentence."""
+    """How one run of the function ended. `description` describes that as the end of a sentence."""
 
-    told: str
+    description: str
     value: Any = None
     error: Exception | None = None
 
@@ -187,8 +187,10 @@ class Interruptions:
         for item in store.ended:
             if (key := names.read(item.name)) not in again.asked and decision_of(item) is None:
                 return f"the replay skips {self._described(key)}, which the first run completed"
-        if outcome.told != self._expected.told:
-            return f"the replay {outcome.told}, but the first run {self._expected.told}"
+        if outcome.description != self._expected.description:
+            return (
+                f"the replay {outcome.description}, but the first run {self._expected.description}"
+            )
         return ""
 
     def _described(self, key: bytes) -> str:

@@ -253,9 +253,9 @@ class Run:
 
     # -- events ----------------------------------------------------------------------------------
 
-    def hear(self, event: str, payload: Any) -> bool:
+    def deliver_event(self, event: str, payload: Any) -> bool:
         """Gives an event to the function. Returns whether the function was waiting for it."""
-        is_woken = not self._has_ended and self._store.hear(event, payload)
+        is_woken = not self._has_ended and self._store.deliver_event(event, payload)
         self.is_away &= not is_woken
         return is_woken
 
@@ -355,7 +355,7 @@ class EagerStore(MemoryStore):
             return False
         return self.check_mailbox()
 
-    def hear(self, event: str, payload: Any) -> bool:
+    def deliver_event(self, event: str, payload: Any) -> bool:
         """Delivers an event. Returns whether the function was waiting for it."""
         loop = self._loop
         if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():

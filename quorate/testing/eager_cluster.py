@@ -490,7 +490,7 @@ class FakeCluster:
             return response
         payload = _fields_of(body or b"{}").get("payload")
         self._events[request_key] = self._node.state.next_job_id, name, payload
-        woken = sum(run.hear(name, payload) for run in [*self._runs.values()])
+        woken = sum(run.deliver_event(name, payload) for run in [*self._runs.values()])
         answer = response.json()
         answer["delivered"] += woken
         return response._replace(body=msgspec.json.encode(answer))

@@ -44,10 +44,10 @@ class NodeMailbox:
             return None
         return Taken(str(message.id), message.topic, Raw(message.payload))
 
-    def apply(self, said: StepMove) -> MoveAnswer:
+    def apply(self, step_move: StepMove) -> MoveAnswer:
         asked = Move(
-            str(self._job_id), 1, 1, said.kind, value=said.value, events=[*said.events],
-            wait=said.wait,
+            str(self._job_id), 1, 1, step_move.kind, value=step_move.value, events=[*step_move.events],
+            wait=step_move.wait,
         )  # fmt: skip
         with self._lock:
             state = self._node.state

@@ -31,7 +31,7 @@ class Mailbox(Protocol):
     def take(self, topics: Collection[str]) -> Taken | None:
         """Marks the oldest unread message of these topics as received."""
 
-    def apply(self, said: StepMove) -> MoveAnswer:
+    def apply(self, step_move: StepMove) -> MoveAnswer:
         """Applies an operation whose kind is one of `MOVES`."""
 
 
@@ -72,16 +72,16 @@ class MemoryMailbox:
                 return message
         return None
 
-    def apply(self, said: StepMove) -> MoveAnswer:
-        value = msgspec.json.decode(said.value) if isinstance(said.value, Raw) else None
-        if said.kind == "publish":
-            self.state[said.events[0]] = value
-        elif said.kind == "close_mailbox":
+    def apply(self, step_move: StepMove) -> MoveAnswer:
+        value = msgspec.json.decode(step_move.value) if isinstance(step_move.value, Raw) else None
+        if step_move.kind == "publish":
+            self.state[step_move.events[0]] = value
+        elif step_move.kind == "close_mailbox":
             self.is_closed = True
-        elif said.kind == "give_back":
-            self._received.discard(str(said.wait))
-        elif said.kind == "reply":
-            self.replies[str(said.wait)] = value
+        elif step_move.kind == "give_back":
+            self._received.discard(str(step_move.wait))
+        elif step_move.kind == "reply":
+            self.replies[str(step_move.wait)] = value
         else:
-            self.rejections[str(said.wait)] = str(value)
+            self.rejections[str(step_move.wait)] = str(value)
         return MoveAnswer()

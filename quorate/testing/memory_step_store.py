@@ -60,7 +60,7 @@ class MemoryStore(Store):
         self.holds = False  # Whether the job holds resources that other jobs may need.
         self.logged: list[int] = []  # The attempts whose log is kept.
         self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
-        self.said: list[StepMove] = []  # Every operation, for tests to inspect.
+        self.moves: list[StepMove] = []  # Every operation, for tests to inspect.
         self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], None] = lambda *_: None
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
@@ -169,7 +169,7 @@ class MemoryStore(Store):
         return replace(item, status=status, ended_at=None, due_seconds=left)
 
     async def send_move(self, move: StepMove) -> MoveAnswer:
-        self.said.append(move)
+        self.moves.append(move)
         if move.value is not UNSET and (fault := size_fault(len(bytes(move.value)))):
             return MoveAnswer("payload_too_large", fault)
         if move.kind == "leave":

@@ -35,7 +35,7 @@ class Reached:
         self._rest = bytearray()
         self._has_begun = False
 
-    def hear(self, piece: bytes) -> Iterator[int]:
+    def feed(self, piece: bytes) -> Iterator[int]:
         """Consumes a chunk and yields the index of each complete record. Raises ValueError if the
         stream is not a log."""
         rest, start = self._rest, 0

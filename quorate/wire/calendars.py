@@ -76,7 +76,7 @@ class ImportRequest(Request):
 
     RULES = Rules(
         GOOD_NAME,
-        any_given("country", "exchange", told=NO_SOURCE, at="/country"),
+        any_given("country", "exchange", message=NO_SOURCE, at="/country"),
         *(not_both("exchange", name, TWO_SOURCES) for name in ("country", "subdivision")),
     )
 

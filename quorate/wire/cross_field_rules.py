@@ -95,10 +95,10 @@ def is_given(value: Any) -> bool:
 # -- rules ---------------------------------------------------------------------------------------
 
 
-def exactly_one(*names: str, told: str = "", at: str | None = None) -> Rule:
-    """Requires exactly one of the fields. `told` overrides the message, and `at` the pointer."""
+def exactly_one(*names: str, message: str = "", at: str | None = None) -> Rule:
+    """Requires exactly one of the fields. `message` overrides the message, and `at` the pointer."""
     values = attrgetter(*names)
-    text = told or f"give exactly one of {', '.join(names[:-1])} and {names[-1]}"
+    text = message or f"give exactly one of {', '.join(names[:-1])} and {names[-1]}"
 
     def broken(request: Any) -> Broken | None:
         found = [
@@ -115,9 +115,9 @@ def exactly_one(*names: str, told: str = "", at: str | None = None) -> Rule:
     return Rule(broken, schema)
 
 
-def any_given(*names: str, told: str = "", at: str = "") -> Rule:
+def any_given(*names: str, message: str = "", at: str = "") -> Rule:
     values = attrgetter(*names)
-    text = told or f"name at least one of {', '.join(names)}"
+    text = message or f"name at least one of {', '.join(names)}"
 
     def broken(request: Any) -> Broken | None:
         return None if any(map(is_given, values(request))) else (at, text)
@@ -128,10 +128,10 @@ def any_given(*names: str, told: str = "", at: str = "") -> Rule:
     return Rule(broken, schema)
 
 
-def not_both(one: str, other: str, told: str = "", at: str = "") -> Rule:
+def not_both(one: str, other: str, message: str = "", at: str = "") -> Rule:
     """Forbids setting both fields. `one` should be the rarer field, and is the default for `at`."""
     values = attrgetter(one, other)
-    refusal = at or f"/{one}", told or f"give {one} or {other}, not both"
+    refusal = at or f"/{one}", message or f"give {one} or {other}, not both"
 
     def broken(request: Any) -> Broken | None:
         first, second = values(request)
@@ -143,10 +143,10 @@ def not_both(one: str, other: str, told: str = "", at: str = "") -> Rule:
     return Rule(broken, schema, one)
 
 
-def needs(name: str, other: str, told: str = "") -> Rule:
+def needs(name: str, other: str, message: str = "") -> Rule:
     """Allows the field `name` only together with `other`."""
     values = attrgetter(name, other)
-    refusal = f"/{name}", told or f"this field can only be used together with `{other}`"
+    refusal = f"/{name}", message or f"this field can only be used together with `{other}`"
 
     def broken(request: Any) -> Broken | None:
         value, owner = values(request)
@@ -158,20 +158,20 @@ def needs(name: str, other: str, told: str = "") -> Rule:
     return Rule(broken, schema, name)
 
 
-def alone(name: str, *beside: str, told: str, usual: Mapping[str, Any] | None = None) -> Rule:
-    """If `name` is set, forbids all other fields except `beside`. A field whose value equals the
+def alone(name: str, *allowed: str, message: str, usual: Mapping[str, Any] | None = None) -> Rule:
+    """If `name` is set, forbids all other fields except `allowed`. A field whose value equals the
     one in `usual` counts as omitted."""
 
     def others(kind: type) -> dict[str, Any]:
         defaults = {**_defaults(kind), **(usual or {})}
-        return {n: default for n, default in defaults.items() if n not in (name, *beside)}
+        return {n: default for n, default in defaults.items() if n not in (name, *allowed)}
 
     def broken(request: Any) -> Broken | None:
         if not is_given(getattr(request, name)):
             return None
         for other, default in others(type(request)).items():
             if getattr(request, other) not in (default, UNSET):
-                return f"/{other}", told
+                return f"/{other}", message
         return None
 
     def schema(kind: type) -> Schema:
@@ -182,11 +182,11 @@ def alone(name: str, *beside: str, told: str, usual: Mapping[str, Any] | None = 
     return Rule(broken, schema, name)
 
 
-def fits(name: str, pattern: str, told: str) -> Rule:
+def fits(name: str, pattern: str, message: str) -> Rule:
     """Requires a field to match `pattern`. The field's type only documents the pattern, because the
     decoder would match it for each of possibly thousands of values in a body."""
     matches = re.compile(pattern).match
-    refusal = f"/{name}", f"this value does not have the required format: {told}"
+    refusal = f"/{name}", f"this value does not have the required format: {message}"
 
     def broken(request: Any) -> Broken | None:
         text = getattr(request, name)

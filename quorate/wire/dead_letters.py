@@ -50,7 +50,9 @@ class DeadFilterRequest(Request):
 
 
 CHOSEN = (
-    exactly_one("ids", "filter", "all", told="give either ids, a filter or all: true", at="/ids"),
+    exactly_one(
+        "ids", "filter", "all", message="give either ids, a filter or all: true", at="/ids"
+    ),
     within("filter"),
     not_both("cursor", "ids"),
 )

@@ -70,7 +70,7 @@ class LimitRequest(Request):
     RULES = Rules(
         any_given(
             *("concurrency", "rate", "weight", "breaker"),
-            told="give concurrency, rate, weight or breaker; to remove the limit, use DELETE",
+            message="give concurrency, rate, weight or breaker; to remove the limit, use DELETE",
         ),
         needs("burst", "rate", "a burst belongs to a rate: give both"),
         needs(

@@ -69,7 +69,7 @@ class AddressedMessageRequest(MessageRequest):
     step unless a job has its `unique_key` already."""
 
     RULES = Rules(
-        exactly_one("task", "job", told="Give either `task` and `unique_key`, or `job`."),
+        exactly_one("task", "job", message="Give either `task` and `unique_key`, or `job`."),
         needs("task", "unique_key", "Name the recipient's `unique_key`, too."),
         needs("unique_key", "task"),
         needs("queue", "task"),

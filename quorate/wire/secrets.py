@@ -29,7 +29,9 @@ BoundTask = Annotated[
 class SecretRequest(Request):
     """A field that is left out keeps its stored value. A new secret needs `value`."""
 
-    RULES = Rules(any_given("value", "tasks", told="give `value`, `tasks`, or both", at="/value"))
+    RULES = Rules(
+        any_given("value", "tasks", message="give `value`, `tasks`, or both", at="/value")
+    )
 
     value: (
         Annotated[

@@ -48,8 +48,8 @@ _EXAMPLES: dict[str, Any] = {
 class Unfit(Exception):
     """A value is invalid for the parameter `name`."""
 
-    def __init__(self, name: str, told: str) -> None:
-        super().__init__(told)
+    def __init__(self, name: str, message: str) -> None:
+        super().__init__(message)
         self.name = name
 
 

@@ -99,7 +99,7 @@ class WaitForRequest(Request):
 
     RULES = Rules(
         exactly_one(
-            "event", "seconds", "until", told="give one of `event`, `seconds` and `until`", at=""
+            "event", "seconds", "until", message="give one of `event`, `seconds` and `until`", at=""
         ),
         needs("timeout_seconds", "event"),
         needs("consume", "event"),
@@ -153,11 +153,12 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
         Rule(_waits_as_a_job, lambda kind: NO_JOB),
         alone(
             "wait_for", "id", "after", "join", "queue", "priority", "keys",
-            told="a step with `wait_for` runs nothing: leave this out", usual=BUILT_IN_OPTIONS,
+            message="a step with `wait_for` runs nothing: leave this out", usual=BUILT_IN_OPTIONS,
         ),
         alone(
             "workflow", "id", "after", "join", "payload", "priority", "keys",
-            told="a nested workflow has no such field: give this to the steps inside of `workflow`",
+            message="a nested workflow has no such field: "
+            "give this to the steps inside of `workflow`",
             usual=BUILT_IN_OPTIONS,
         ),
         work("workflow", "wait_for"),

@@ -41,7 +41,7 @@ class PendingMove(Struct):
     """A move in flight, with its sequence `number` and the future for its response."""
 
     store: StepStore
-    said: StepMove
+    move: StepMove
     answer: asyncio.Future[MoveAnswer]
     number: int
 

@@ -211,20 +211,20 @@ class StepLink:
                 and (size < BYTES_MAX or not pending_moves)
             ):
                 pending_moves.append(store.take())
-                value = pending_moves[-1].said.value
+                value = pending_moves[-1].move.value
                 size += len(bytes(value)) if isinstance(value, msgspec.Raw) else 0
         return pending_moves
 
     async def _send(self, pending_moves: list[PendingMove]) -> None:
         moves = [
-            _move(each.store.key, each.number, self._masked(each.said)) for each in pending_moves
+            _move(each.store.key, each.number, self._masked(each.move)) for each in pending_moves
         ]
         try:
             answers = await self._post(moves)
             answered = [*zip(pending_moves, answers, strict=True)]
             for pending, answer in reversed(answered):
                 if answer.code == AGAIN:
-                    pending.store.waiting.appendleft((pending.said, pending.answer))
+                    pending.store.waiting.appendleft((pending.move, pending.answer))
             for pending, answer in answered:
                 if answer.code != AGAIN and not pending.answer.done():
                     pending.answer.set_result(answer)

@@ -71,7 +71,7 @@ class WatchedWorker:
         self.ttl_seconds = TTL_SECONDS
         self.groups: list[int] = []
         self.turned_at = time.monotonic()  # when its loop was last responsive
-        self.spoken_at = 0.0  # when the last heartbeat was sent for it
+        self.heartbeat_at = 0.0  # when the last heartbeat was sent for it
         self._useful_until = math.inf  # the latest deadline of its jobs, on the monotonic clock
         self._blocked_checks = 0  # in a row
         self._calls = calls
@@ -163,9 +163,9 @@ class WatchedWorker:
         blocked_seconds = now - self.turned_at
         if blocked_seconds < self.ttl_seconds * SILENT_SHARE or not self.worker_id:
             return
-        if now - self.spoken_at < self.ttl_seconds * SILENT_SHARE or _is_stopped(self.pid):
+        if now - self.heartbeat_at < self.ttl_seconds * SILENT_SHARE or _is_stopped(self.pid):
             return
-        self.spoken_at = now
+        self.heartbeat_at = now
         message = {"blocked_seconds": round(blocked_seconds, 1)}
         for node in self.nodes:
             if _send("POST", f"{node}/v1/workers/{self.worker_id}/heartbeat", message, self._key):

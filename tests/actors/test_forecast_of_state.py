@@ -182,7 +182,7 @@ def test_a_time_that_rests_on_few_runs_says_so(ran: int, long: int, said: list[s
     day = stored(NOW_MS - DAY_MS, ran)._replace(numbers=msgspec.msgpack.encode(total))
     state, past = state_of(jobs("mail", 360)), PAST._replace(days=[day])
     (mail,) = forecast(state, past, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues
-    assert (mail.few, mail.unknown) == (said, [])
+    assert (mail.sample_warnings, mail.unknown) == (said, [])
     assert mail.empty_ms is not None
 
 

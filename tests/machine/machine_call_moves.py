@@ -22,7 +22,7 @@ def calling(state: State, m: Move) -> c.Command | None:
         return None
     job = running[m.a % len(running)]
     row = state.tables.functions.find(job.id) or Function(job.id)
-    said = row.said if row.attempt == job.attempt else 0
+    said = row.move_number if row.attempt == job.attempt else 0
     needs = (None, Needs(("a",)), Needs((), KeySet((JobKey("k", "v"),))))[m.a % 3]
     undo = Callback(spec_of(m.d), queue_timeout_ms=(0, 900)[m.c % 2], needs=needs)
     calls = []

@@ -42,7 +42,7 @@ def function(state: State, m: Move) -> c.Command:
     running = [job for job in state.tables.jobs.values() if job.state == lifecycle.RUNNING]
     for job in running[: 1 + m.a % 3]:
         row = state.tables.functions.find(job.id) or Function(job.id)
-        said = row.said if row.attempt == job.attempt else 0
+        said = row.move_number if row.attempt == job.attempt else 0
         who = job.id, job.attempt + (m.b == 7), said + 1 - (m.c == 7)
         if m.c % 4 == 0:
             told = sum(record.kind not in OWN for record in row.records)
@@ -70,7 +70,7 @@ def question(state: State, m: Move) -> c.Command:
     if m.b % 3:
         return AnswerQuestion(question_id, b"true", "ann")
     row = questions(state).find(question_id)
-    told = 0 if row is None else row.told
+    told = 0 if row is None else row.notifications
     messages = c.JobGroup(spec_of(m.c), [b"{}"]) if m.c % 4 else None
     return TellQuestion(question_id, told + (m.d == 7), later(state, m.d), messages)
 
@@ -82,7 +82,7 @@ def mailbox(state: State, m: Move) -> c.Command:
     if m.b % 2 and running:
         job = running[m.a % len(running)]
         row = state.tables.functions.find(job.id) or Function(job.id)
-        who = job.id, job.attempt, (row.said if row.attempt == job.attempt else 0) + 1
+        who = job.id, job.attempt, (row.move_number if row.attempt == job.attempt else 0) + 1
         box = state.tables.mailboxes.by_job.get(job.id)
         message_id = next(iter(box.received), 0) if box else 0
         receive = Await(*who, Wait(who[2], b'"r"', later(state, m.d), (MAILBOX + topic,)))

@@ -51,7 +51,7 @@ def workflow(state: State, m: Move) -> c.Command:
     first = StepPlan("a", spec_of(m.a), (b"1",), undo=undo if m.b % 2 else None)
     items = StepPlan(
         "b", spec_of(m.b), (b"", b""), (ITEM,), (Edge(0, ENDS[m.c % 3]),),
-        items=(b"[]", b"[1]", b"[1,2,3]")[m.d % 3], max_parallel=m.b % 3, told_at=(1,),
+        items=(b"[]", b"[1]", b"[1,2,3]")[m.d % 3], max_parallel=m.b % 3, awaited_counts=(1,),
         undo=undo if m.c % 2 else None,
         needs=(None, Needs(("a",)), Needs((), KeySet((JobKey("k", "v"),)), NOTES))[m.a % 3],
     )  # fmt: skip

@@ -24,7 +24,7 @@ def run(search: Search[Any], between: Any = lambda: None) -> Any:
 @pytest.mark.parametrize("seed", nightly.first(2, range(20)))
 def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """While others change the tables, also between the steps of a search."""
-    monkeypatch.setattr(sorted_dict, "PORTION", 5)
+    monkeypatch.setattr(sorted_dict, "ITEMS_PER_YIELD", 5)
     monkeypatch.setattr(sorted_dict, "PENDING_MIN", 10)
     rng = random.Random(seed)
     tables = [Ordered[str, int](), Ordered[str, int]()]

@@ -116,7 +116,10 @@ def test_people_are_told_once_whoever_leads(state: State) -> None:
     assert tell(state, told, told) == [DONE, Rejected.STALE_VERSION]
     state = snapshot.load([dump(state)])
     (row,) = questions(state).open.values()
-    assert (row.told, [*questions(state).to_notify]) == (1, [(row.asked_ms + 5_000, row.id)])
+    assert (row.notifications, [*questions(state).to_notify]) == (
+        1,
+        [(row.asked_ms + 5_000, row.id)],
+    )
     assert state.tables.jobs[row.message].kind.spec.name == "tell"
     tell(state, AnswerQuestion(row.id, b"true", "ann"))
     assert not questions(state).to_notify

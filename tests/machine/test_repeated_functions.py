@@ -12,7 +12,7 @@ from cluster.machine import invariants, snapshot
 from cluster.machine.durable.step_journal import (
     COMPLETED,
     FAILED,
-    HEARD,
+    RECEIVED,
     TRIED,
     AdvanceFunctions,
     Await,
@@ -86,14 +86,14 @@ def cluster() -> Cluster:
     cluster.say(Save, Record(b'"end"', COMPLETED, b"1", 5))
     cluster.say(Await, Wait(2, b'"more"', 0, ("more",), 6))
     cluster.fail()
-    assert (cluster.row.waits, cluster.row.records[2].kind) == ((), HEARD)
+    assert (cluster.row.waits, cluster.row.records[2].kind) == ((), RECEIVED)
     return cluster
 
 
 def test_failed_steps_run_again_and_what_is_known_stays(cluster: Cluster) -> None:
     cluster.tell(c.RetryJobs([1]))
     assert cluster.names == [(b'"plan"', 0), (b'"paid"', 1), (b'"mail"', 2), (b'"end"', 3)]
-    assert (cluster.row.restarts, cluster.row.heard) == (1, {"paid": 1})
+    assert (cluster.row.restarts, cluster.row.event_positions) == (1, {"paid": 1})
     assert snapshot.load([dump(cluster.state)]).tables.functions.by_job[1] == cluster.row
 
 
@@ -109,7 +109,7 @@ def test_an_event_comes_again_to_a_wait_that_is_repeated(cluster: Cluster) -> No
     cluster.tell(send("paid"))
     cluster.say(Await, Wait(1, b'"paid"', 0, ("paid",), 1))
     assert cluster.names == [(b'"plan"', 0), (b'"paid"', 1)]
-    assert cluster.row.heard == {"paid": 1}, "the first one, not the latest"
+    assert cluster.row.event_positions == {"paid": 1}, "the first one, not the latest"
 
 
 def test_what_was_heard_before_it_began_anew_does_not_come_again() -> None:

@@ -54,7 +54,7 @@ def plans_of(rng: random.Random) -> tuple[StepPlan, ...]:
             for edge in plan.after
         )
         wait = None if plan.is_group or rng.random() < 0.8 else Wait("paid", rng.choice((0, 20)))
-        plans[place] = replace(plan, after=edges, told_at=(1, 2), wait=wait)
+        plans[place] = replace(plan, after=edges, awaited_counts=(1, 2), wait=wait)
     return tuple(plans)
 
 

@@ -46,7 +46,7 @@ RULES = {
     "needs": needs("number", "text"),
     "needs, a switch": needs("switch", "payload"),
     "needs it to be on": needs("payload", "switch"),
-    "alone": alone("text", "number", told="leave this out"),
+    "alone": alone("text", "number", message="leave this out"),
 }
 
 

@@ -29,8 +29,8 @@ SCRIPT = Path(__file__).parents[2] / "config" / "kubernetes" / "scale.sh"
 def sizes(bounds: Bounds, *wanted: tuple[float, int], present: int = 0) -> list[int]:
     size, found = Size(bounds, present, 0.0), []
     for at_s, count in wanted:
-        size.told = size.next(count, at_s)
-        found.append(size.told)
+        size.requested = size.next(count, at_s)
+        found.append(size.requested)
     return found
 
 

@@ -103,4 +103,4 @@ def next_move(
         return "pending" if alert.for_ms else "firing"
     if not incident.fired_ms:
         return "firing" if now_ms - incident.began_ms >= alert.for_ms else None
-    return "reminder" if now_ms - incident.told_ms >= REMINDER_MS else None
+    return "reminder" if now_ms - incident.notified_ms >= REMINDER_MS else None

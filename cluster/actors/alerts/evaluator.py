@@ -144,7 +144,7 @@ class AlertWatch(Actor):
         self._schedule_check(CHECK_INTERVAL_S)
 
     def _schedule_check(self, seconds: float) -> None:
-        self._call_in(seconds, self.tell, "look")
+        self._call_in(seconds, self.tell, "check")
 
     async def receive(self, message: Any) -> None:
         start_s = time.thread_time()

@@ -98,7 +98,9 @@ def ends(state: State, alert: Alert) -> list[MoveIncident]:
 
 def acknowledgement(state: State, row: Incident, by: str) -> AcknowledgeIncident:
     """Build the command that acknowledges an incident and reports that to its channels."""
-    return AcknowledgeIncident(row.alert, row.id, by, _about(state, row, "acknowledged", row.told))
+    return AcknowledgeIncident(
+        row.alert, row.id, by, _about(state, row, "acknowledged", row.notified)
+    )
 
 
 def escalation_of(state: State, row: Incident, escalation: Escalation) -> EscalateIncident:
@@ -131,7 +133,7 @@ def _to_announce(state: State, transitions: Sequence[PlannedTransition]) -> list
         row = turn.incident
         if turn.to == "firing":
             by_name[turn.subject] = turn
-        elif row is not None and (row.told or row.job_ids):
+        elif row is not None and (row.notified or row.job_ids):
             by_name.setdefault(_name(row), turn)
     if transitions and transitions[0].to == "over":
         ending = {turn.incident.id for turn in transitions if turn.incident is not None}
@@ -162,7 +164,7 @@ def _move(
     """Build the command for one transition, with notification jobs for channels of these
     `kinds`."""
     messages, incident = None, turn.incident
-    notified = alert.notify if incident is None else (*incident.told, *alert.notify)
+    notified = alert.notify if incident is None else (*incident.notified, *alert.notify)
     notified = tuple(dict.fromkeys(notified))[:REPORTED_MAX]
     # Send the resolution to every channel that got the alert, even if the alert no longer lists it.
     known = state.tables.channels.by_name

@@ -56,7 +56,7 @@ class Message(NamedTuple):
         incident = self.incident
         times = {
             "firing": incident.fired_ms,
-            "reminder": incident.told_ms,
+            "reminder": incident.notified_ms,
             "escalated": self.response.escalated_ms,
             "acknowledged": self.response.acknowledged_ms,
             "over": incident.over_ms,

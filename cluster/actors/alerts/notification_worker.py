@@ -147,14 +147,14 @@ class Notifier(Actor):
             if row.spec.tasks == WORKER.tasks:  # Left over from the previous leader.
                 with suppress(NotLeader, OutcomeUnknown, Overloaded):
                     await self._registry.leave(worker_id)
-        self.tell("look")
+        self.tell("check")
 
     async def on_stop(self) -> None:
         await self._sender.close()
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if self._active and self._is_wanted:
-            self.tell("look")
+            self.tell("check")
 
     @property
     def _is_wanted(self) -> bool:
@@ -171,10 +171,10 @@ class Notifier(Actor):
             await self._registry.leave(worker_id)
             if is_held:  # A limit blocks the jobs. Registering again at once would fill the log.
                 await asyncio.sleep(HELD_S)
-                self.tell("look")
+                self.tell("check")
         except (NotLeader, OutcomeUnknown, Overloaded, KeyError):
             await asyncio.sleep(WAIT_S)  # The abandoned worker will time out, which frees its jobs.
-            self.tell("look")
+            self.tell("check")
 
     async def _deliver_all(self, worker_id: int) -> bool:
         """Deliver messages until none is left. Return True if the worker received no job at all."""

@@ -40,7 +40,7 @@ class QuestionNotifier(Actor):
         self._schedule_check()
 
     def _schedule_check(self) -> None:
-        self._call_in(CHECK_INTERVAL_S, self.tell, "look")
+        self._call_in(CHECK_INTERVAL_S, self.tell, "check")
 
     async def receive(self, message: Any) -> None:
         try:
@@ -66,11 +66,11 @@ class QuestionNotifier(Actor):
         next_ms = now_ms + row.remind_ms if row.remind_ms else 0
         if row.due_ms and next_ms >= row.due_ms:
             next_ms = 0
-        is_held = row.told and any(tables.controls.pauses(*MESSAGES))
+        is_held = row.notifications and any(tables.controls.pauses(*MESSAGES))
         if is_held or tables.jobs.get(row.message) or row.to not in tables.channels.by_name:
-            return TellQuestion(row.id, row.told, next_ms)
+            return TellQuestion(row.id, row.notifications, next_ms)
         payload = msgspec.json.encode({"channel": row.to, "event": EVENT, "question": row.id})
-        return TellQuestion(row.id, row.told, next_ms, JobGroup(MESSAGE, [payload]))
+        return TellQuestion(row.id, row.notifications, next_ms, JobGroup(MESSAGE, [payload]))
 
 
 # -- question messages -----------------------------------------------------------------------------
@@ -128,5 +128,5 @@ def message_of(row: Question, job_id: int, cluster: str, data_keys: DataKeys) ->
         text, note, secret = map(data_keys.opened_text, (text, note, secret))
     return AskedMessage(
         f"msg_{row.asked_ms}_{job_id}", text, note, f"{cluster}/answer/{row.id}-{secret}",
-        row.id, row.due_ms, row.told > 1,
+        row.id, row.due_ms, row.notifications > 1,
     )  # fmt: skip

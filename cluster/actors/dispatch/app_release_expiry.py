@@ -53,7 +53,7 @@ class ReleaseWatch(Actor):
         self._schedule_check()
 
     def _schedule_check(self) -> None:
-        self._call_in(max(self._wait_s / CHECKS, CHECK_INTERVAL_S_MIN), self.tell, "look")
+        self._call_in(max(self._wait_s / CHECKS, CHECK_INTERVAL_S_MIN), self.tell, "check")
 
     async def receive(self, message: Any) -> None:
         if self._ready.has_placed and is_known(ExpireOfRelease, self._raft.feature_level):

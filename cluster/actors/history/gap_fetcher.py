@@ -169,7 +169,7 @@ class Fetcher(Actor):
 
     def wake(self) -> None:
         """Check for gaps now."""
-        self.tell("look")
+        self.tell("check")
 
     async def receive(self, message: Any) -> None:
         self._cancel_call()

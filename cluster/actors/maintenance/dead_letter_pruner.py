@@ -53,7 +53,7 @@ class DeadLetterPruner(Actor):
 
     async def on_start(self) -> None:
         self._touched = set(self._raft.state.tables.dead.by_queue)
-        self.tell("look")
+        self.tell("check")
 
     async def on_stop(self) -> None:
         if self._log_timer is not None:
@@ -68,7 +68,7 @@ class DeadLetterPruner(Actor):
         for finished, _ in effects.jobs_finished.similar_runs():
             if finished.job.state == lifecycle.FAILED:
                 self._touched.add(finished.job.kind.spec.queue)
-        self.tell("look")
+        self.tell("check")
 
     async def receive(self, message: Any) -> None:
         while surplus := self._surplus():

@@ -84,7 +84,7 @@ class Upgrader(Actor):
     async def on_start(self) -> None:
         self._began_s = asyncio.get_running_loop().time()
         self._pending = 0
-        self.tell("look")
+        self.tell("check")
 
     async def on_stop(self) -> None:
         self._pending = 0
@@ -100,7 +100,7 @@ class Upgrader(Actor):
                 log.debug("feature level %d was not raised: %s", target, error)
         loop = asyncio.get_running_loop()
         in_hurry = loop.time() - self._began_s < FAST_CHECK_PERIOD_S
-        self._call_in(FAST_CHECK_INTERVAL_S if in_hurry else CHECK_INTERVAL_S, self.tell, "look")
+        self._call_in(FAST_CHECK_INTERVAL_S if in_hurry else CHECK_INTERVAL_S, self.tell, "check")
 
     def _due(self) -> int:
         """Return the level to raise the cluster to automatically now, or 0."""

@@ -225,7 +225,7 @@ class ClockWatch(Actor):
 
     def wake(self) -> None:
         """Check the clocks now."""
-        self.tell("look")
+        self.tell("check")
 
     def _in_hurry(self) -> bool:
         ran_ms = self._clock.elapsed_ms() - self._began_ms

@@ -63,7 +63,7 @@ class TimeCorrector(Actor):
         self._clock = clock
 
     async def on_start(self) -> None:
-        self.tell("look")
+        self.tell("check")
 
     async def receive(self, message: Any) -> None:
         if self._is_safe():
@@ -71,7 +71,7 @@ class TimeCorrector(Actor):
                 await self._set_back(self._clock.now_ms())
             except (NotLeader, OutcomeUnknown, Overloaded) as error:
                 log.debug("the cluster's time was not set back: %s", error)
-        self._call_in(CHECK_INTERVAL_S, self.tell, "look")
+        self._call_in(CHECK_INTERVAL_S, self.tell, "check")
 
     def _is_safe(self) -> bool:
         """Return whether an automatic correction is safe: all clocks agree and are steady, and the

@@ -106,7 +106,7 @@ class Detector(Actor):
                 if job is not None and job.state == lifecycle.RUNNING and job.timer is None:
                     self._overdue[job_id, job.attempt] = job.worker_id
                 await slices.step()
-        self.tell("look")
+        self.tell("check")
 
     def _round(self) -> None:
         now_ms = self._clock.monotonic_ms()
@@ -114,7 +114,7 @@ class Detector(Actor):
         self._round_ms = now_ms
         if late_ms > STALL_MS:
             self._extend_deadlines(late_ms)
-        self.tell("look")
+        self.tell("check")
         self._call_in(CHECK_S, self._round)
 
     def _extend_deadlines(self, late_ms: int) -> None:
@@ -145,7 +145,7 @@ class Detector(Actor):
             for attempt in attempts:
                 job = self._running(attempt)
                 self._overdue.setdefault(attempt, job.worker_id if job is not None else 0)
-            self.tell("look")
+            self.tell("check")
 
     async def receive(self, message: Any) -> None:
         await self._check_sessions()

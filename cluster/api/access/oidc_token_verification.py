@@ -48,7 +48,7 @@ class _Tokens(msgspec.Struct):
 
 
 class _CachedIssuer(msgspec.Struct):
-    told: IssuerMetadata
+    metadata: IssuerMetadata
     keys: Any  # a KeySet
     since_s: float
 
@@ -66,7 +66,7 @@ class Issuers:
 
     async def metadata_of(self, sign_on: SignOn) -> IssuerMetadata:
         """Returns the issuer's discovery metadata. Raises ProblemError."""
-        return (await self._discover(sign_on.issuer, FRESH_SECONDS)).told
+        return (await self._discover(sign_on.issuer, FRESH_SECONDS)).metadata
 
     async def claims(self, sign_on: SignOn, token: str, now_s: int) -> dict[str, Any]:
         """Verifies that the token is valid for this cluster and returns its claims. Raises

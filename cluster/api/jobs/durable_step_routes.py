@@ -72,7 +72,7 @@ SHOWN = {
     records.FAILED: ("step", "failed"),
     records.TRIED: ("step", "retrying"),
     records.SLEPT: ("sleep", "completed"),
-    records.HEARD: ("event", "completed"),
+    records.RECEIVED: ("event", "completed"),
     records.MISSED: ("event", "missed"),
     records.ENDED: ("job", "completed"),
     records.BROKEN: ("job", "failed"),
@@ -153,7 +153,7 @@ def _is_already_saved(services: Services, job_id: int, move: wire.Move) -> bool:
     that it called may have filled the queue, and a rejection would make the function call a second
     job later."""
     row = services.raft.state.tables.functions.find(job_id)
-    return row is not None and row.attempt == move.attempt and move.number <= row.said
+    return row is not None and row.attempt == move.attempt and move.number <= row.move_number
 
 
 def _number(
@@ -365,7 +365,7 @@ def _ended(record: Record, number: int, now_ms: int, *, is_over: bool) -> wire.S
         time_field(record.at_ms) if is_ahead else None,
         (record.at_ms - now_ms) / 1000 if is_ahead else None,
         by=record.event if is_answer else None,
-        message_id=str(record.heard) if is_message else None,
+        message_id=str(record.event_number) if is_message else None,
     )  # fmt: skip
 
 

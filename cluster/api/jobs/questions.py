@@ -104,7 +104,7 @@ def _answer(row: Question) -> wire.QuestionView:
     return wire.QuestionView(
         str(row.id), row.text, row.note, schema, row.end or "open", shown(row.to) or None,
         str(row.job_id), shown(row.queue), time_field(row.asked_ms), time_field(row.due_ms),
-        row.told, row.by or None, time_field(row.ended_ms),
+        row.notifications, row.by or None, time_field(row.ended_ms),
     )  # fmt: skip
 
 

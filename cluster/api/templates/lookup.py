@@ -16,7 +16,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.templates import Template, Templates, TemplateVersion, templates
 
 ALL = "*"
-PORTION = 500
+ITEMS_PER_YIELD = 500
 
 
 def is_mine(row: Template) -> bool:
@@ -78,7 +78,7 @@ def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
     for count, name in enumerate(table.shared.irange(after, inclusive=(False, True))):
         if not prefix or len(found) >= 2 * limit:
             break
-        if count % PORTION == PORTION - 1:
+        if count % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1:
             yield
         row = table.find(name)
         if row is not None and not is_mine(row) and _is_shared(row) and not table.find(own(name)):

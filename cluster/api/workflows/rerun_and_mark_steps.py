@@ -369,7 +369,7 @@ def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_outp
                 passed_over.add(edge.step)
     for later in sorted(released):
         reader = flow.plans[later]
-        if reader.is_whole and later not in graph.told:
+        if reader.is_whole and later not in graph.outcome_needed:
             continue
         conditions = (edge.step for edge in reader.after if edge.when is not None)
         for place in sorted(passed_over & {*reader.inputs, reader.each, *conditions}):

@@ -349,7 +349,7 @@ def _with_thresholds(plans: list[StepPlan]) -> list[StepPlan]:
             if edge.at_least:
                 thresholds.setdefault(edge.step, set()).add(edge.at_least)
     return [
-        replace(plan, told_at=tuple(sorted(thresholds[n]))) if n in thresholds else plan
+        replace(plan, awaited_counts=tuple(sorted(thresholds[n]))) if n in thresholds else plan
         for n, plan in enumerate(plans)
     ]
 

@@ -281,7 +281,7 @@ def seen(result: ForecastResult, viewer: Viewer) -> ForecastResult:
     for run in runs:
         # the texts would reveal hidden task names
         if sees is not None and not all(map(sees.have, run.needs)):
-            run.unknown, run.few = [HIDDEN_UNCERTAINTY] if run.unknown else [], []
+            run.unknown, run.sample_warnings = [HIDDEN_UNCERTAINTY] if run.unknown else [], []
     waits = [0] * max((len(each.waits) for each in queues), default=0)
     for each in queues:
         waits = [*map(add, waits, map(add, each.waits, each.delayed))]

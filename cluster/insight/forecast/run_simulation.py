@@ -44,7 +44,7 @@ class QueueResult(Struct, array_like=True):
     unlike: tuple[int, int] | None = None
     delayed: list[int] = []  # existing jobs that are not due yet, at the same intervals
     left: int = 0  # backlog at the horizon
-    few: list[str] = []  # a warning if the estimate is based on few runs
+    sample_warnings: list[str] = []  # a warning if the estimate is based on few runs
 
 
 class RunResult(Struct, array_like=True):
@@ -60,7 +60,7 @@ class RunResult(Struct, array_like=True):
     unknown: list[str] = []
     late_ms: float | None = None  # 90th percentile of the finish time
     workflows: int = 0  # number with this name; the last to finish is reported
-    few: list[str] = []
+    sample_warnings: list[str] = []
     needs: tuple[str, ...] = ()  # queues of its child jobs
     guesses: list[str] = []  # assumptions about its child jobs
 
@@ -127,7 +127,7 @@ def _queue(
         delayed=_delayed(
             forecast_input.later.get(name, {}), forecast_input.outlook.horizon_ms, len(waits)
         ),
-        few=uncertainties.small_sample_warnings(course.empty_ms, (name,)),
+        sample_warnings=uncertainties.small_sample_warnings(course.empty_ms, (name,)),
     )  # fmt: skip
     if course.empty_ms is None and course.waiting:
         result.more_slots = more.find(name, lambda a: a.queues[name].empty_ms is not None)
@@ -196,7 +196,7 @@ def _run(
         None if is_open else not is_late, each.waits_for,
         unknown=uncertainties.before(ended_ms, queues),
         workflows=len(group) if each.what == "workflow" else 0,
-        few=uncertainties.small_sample_warnings(ended_ms, queues),
+        sample_warnings=uncertainties.small_sample_warnings(ended_ms, queues),
         needs=each.needs, guesses=[*each.guesses],
     )  # fmt: skip
     if result.end_ms is not None:

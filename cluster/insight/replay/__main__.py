@@ -218,7 +218,12 @@ def search_result(record: RecordedLog, until: str, wanted: Range) -> dict[str, A
     before = [_act_json(act) for act in found.before]
     if wanted.from_ms > record.starts[0].at_ms:
         result["looked_from"] = utc(round(wanted.from_ms))
-    return result | {"found": False, "already_at": since, "before": before, "alike": found.alike}
+    return result | {
+        "found": False,
+        "already_at": since,
+        "before": before,
+        "alike": found.similar_names,
+    }
 
 
 def _act_json(act: OperatorAction) -> dict[str, Any]:

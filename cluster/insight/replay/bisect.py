@@ -119,12 +119,12 @@ class Found(Struct, frozen=True):
 
 class NotFound(Struct, frozen=True):
     """The condition never changed to true. `already_ms` is the start of the search if it held from
-    then, or else 0. `before` are related actions, newest first. `alike` suggests names if the
-    condition's name does not exist at the end of the log."""
+    then, or else 0. `before` are related actions, newest first. `similar_names` suggests names if
+    the condition's name does not exist at the end of the log."""
 
     already_ms: int = 0
     before: list[OperatorAction] = []
-    alike: list[str] = []
+    similar_names: list[str] = []
 
 
 class _Interval(NamedTuple):
@@ -242,7 +242,9 @@ class _Watch:
         about = self._condition.about
         before = self._acts.about(about, SUSPECTS)
         return replace(
-            self._found, before=before, alike=[] if before else similar_names(self._state, about)
+            self._found,
+            before=before,
+            similar_names=[] if before else similar_names(self._state, about),
         )
 
 

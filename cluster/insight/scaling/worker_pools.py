@@ -16,7 +16,7 @@ from cluster.machine.workers.job_requirements import RESOURCE, Wants, has, meets
 from cluster.machine.workers.remembered_pools import PastPool, PastPools, PoolKey, pool_of
 from quorate.wire.workers import BUILT_IN_TASKS
 
-PORTION = 50  # workers processed between yields to the event loop
+WORKERS_PER_YIELD = 50  # workers processed between yields to the event loop
 ANY = "*"
 SLOTS = 16  # assumed for a pool that never had a worker; the worker's default
 
@@ -140,7 +140,7 @@ def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools
     rows = [row for row in state.tables.workers.values() if _is_scalable(row.spec)]
     labelled = LabelledPools(state)
     for count, row in enumerate(rows, 1):
-        if not count % PORTION:
+        if not count % WORKERS_PER_YIELD:
             yield
         labelled.add(pool_of(row.spec))
     departed = [each for each in state.tables[PastPools].rows() if _is_scalable(each.spec)]
@@ -150,11 +150,11 @@ def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools
         return labelled.pool(same.pool(pool_of(spec)))
 
     for count, spec in enumerate(chain((row.spec for row in rows), past), 1):
-        if not count % PORTION:
+        if not count % WORKERS_PER_YIELD:
             yield
         same.add(pool_of(spec))
     for count, row in enumerate(rows, 1):
-        if not count % PORTION:
+        if not count % WORKERS_PER_YIELD:
             yield
         pool = found._add(key_of(row.spec), row.spec, asked, is_past=row.draining)
         if row.draining:  # it accepts no new jobs
@@ -173,7 +173,7 @@ def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools
         found._add(key_of(spec), spec, asked, is_past=True)
     tables = found._offers, found._past, found._past_queues
     for count, offers in enumerate([*chain.from_iterable(each.values() for each in tables)]):
-        if not count % PORTION:
+        if not count % WORKERS_PER_YIELD:
             yield
         offers.sort(key=lambda offer: offer.rank)
     return found

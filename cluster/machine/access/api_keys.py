@@ -294,7 +294,7 @@ RESOURCE_TYPE = ResourceType(
         RotateKey: "rotate",
         RevokeKey: "revoke",
     },
-    look=_audit_view,
+    audit_view=_audit_view,
     forget=_forget,
     refusals={
         Rejected.UNKNOWN_KEY: ("unknown_key", "no key has this id"),

@@ -116,7 +116,7 @@ RESOURCE_TYPE = ResourceType(
     level=SHARING,
     tables=(SignOns,),
     audited={SetSignOn: "change"},
-    look=_audit_view,
+    audit_view=_audit_view,
     forget=_forget,
     refusals={Rejected.UNKNOWN_SIGN_ON: ("unknown_sign_on", "no sign-on has this name")},
 )

@@ -11,7 +11,7 @@ from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import AuditShares
-from cluster.machine.base.sorted_dict import PORTION, Search
+from cluster.machine.base.sorted_dict import ITEMS_PER_YIELD, Search
 from cluster.machine.state import State
 
 
@@ -35,7 +35,7 @@ def in_queues(state: State) -> Search[dict[str, tuple[int, int]]]:
     because a tenant may have thousands of them."""
     found: dict[str, tuple[int, int]] = {}
     for count, queue in enumerate(list(state.tables.queues.values()), 1):
-        if count % PORTION == 0:
+        if count % ITEMS_PER_YIELD == 0:
             yield
         tenant, dot, _ = queue.name.partition(".")
         if dot:

@@ -53,12 +53,14 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
     job_ids = row.job_ids
     if command.messages is not None:
         job_ids = (*job_ids, *create_group(state, command.messages, effects))[-JOBS_KEPT:]
-    key, notified = command.key or row.key, command.told or row.told
-    row = replace(row, text=command.text, moves=moves + 1, job_ids=job_ids, key=key, told=notified)
+    key, notified = command.key or row.key, command.notified or row.notified
+    row = replace(
+        row, text=command.text, moves=moves + 1, job_ids=job_ids, key=key, notified=notified
+    )
     if command.to == "over":
         row = replace(row, over_ms=now_ms)
     elif command.to != "pending":
-        row = replace(row, fired_ms=row.fired_ms or now_ms, told_ms=now_ms)
+        row = replace(row, fired_ms=row.fired_ms or now_ms, notified_ms=now_ms)
     store_incident(state, row)
     return DONE
 
@@ -82,8 +84,8 @@ def escalate_incident(state: State, command: EscalateIncident, effects: Effects)
         return Rejected.STALE_VERSION
     for each in state.tables.incidents.announced_with(row):
         table.put(replace(table.of(each.id), escalated_ms=max(state.now_ms, 1)))
-        notified = tuple(dict.fromkeys((*each.told, *command.channels)))
-        store_incident(state, replace(each, told=notified))
+        notified = tuple(dict.fromkeys((*each.notified, *command.channels)))
+        store_incident(state, replace(each, notified=notified))
     _notify(state, row.id, command.messages, effects)
     return DONE
 

@@ -60,7 +60,7 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     """A period in which an alert's condition holds for one subject.
 
     `fired_ms` is 0 while the incident is pending, and `over_ms` is 0 while it is open. `moves`
-    counts its state transitions. `told` lists the channels that were notified.
+    counts its state transitions. `notified` lists the channels that were notified.
 
     `key` identifies the incident to external systems, which may serve several clusters. Incidents
     that were reported together share a key. If `key` is empty, as it is below feature level HOLDS,
@@ -73,12 +73,12 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     text: str
     began_ms: Ms
     fired_ms: Ms = 0
-    told_ms: Ms = 0
+    notified_ms: Ms = 0
     over_ms: Ms = 0
     moves: Count = 0
     job_ids: tuple[int, ...] = ()
     key: Key = ""
-    told: tuple[Name, ...] = ()
+    notified: tuple[Name, ...] = ()
 
 
 class Escalation(Struct, array_like=True, frozen=True, gc=False):
@@ -131,7 +131,7 @@ class EscalateIncident(Struct, array_like=True, frozen=True, gc=False, tag=282):
     """Escalate a firing incident, and the incidents that were announced in the same message.
 
     The command is rejected if the incident was already acknowledged or escalated, so no leader can
-    create the `messages` a second time. `channels` are added to each incident's `told`.
+    create the `messages` a second time. `channels` are added to each incident's `notified`.
     """
 
     incident_id: int
@@ -143,7 +143,7 @@ class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
     """Change the state of an incident and create its notification jobs, in one log entry.
 
     The command is rejected unless the incident is in the state that the leader has seen. `key` and
-    `told`, if given, replace the fields of the incident.
+    `notified`, if given, replace the fields of the incident.
     """
 
     alert: Name
@@ -153,7 +153,7 @@ class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
     text: Text = ""
     messages: JobGroup | None = None
     key: Key = ""
-    told: tuple[Name, ...] = ()
+    notified: tuple[Name, ...] = ()
 
 
 class NoteSuccess(Struct, array_like=True, frozen=True, gc=False, tag=103):
@@ -211,7 +211,7 @@ class Incidents(Rows[int, Incident]):
 
     section = "incidents"
     row = Incident
-    timestamp_fields = ("began_ms", "fired_ms", "told_ms", "over_ms")
+    timestamp_fields = ("began_ms", "fired_ms", "notified_ms", "over_ms")
 
     def __init__(self) -> None:
         super().__init__()
@@ -365,7 +365,7 @@ RESOURCE_TYPE = ResourceType(
     name="alert",
     level=SHARING,
     later={
-        HOLDS: ("MoveIncident.key", "MoveIncident.told"),
+        HOLDS: ("MoveIncident.key", "MoveIncident.notified"),
         ISOLATION: (
             Escalations,
             IncidentResponses,
@@ -377,7 +377,7 @@ RESOURCE_TYPE = ResourceType(
     tables=(Alerts, Incidents, Escalations, IncidentResponses),
     commands=(MoveIncident, NoteSuccess, EscalateIncident),
     audited={SetAlert: "change", SetEscalatingAlert: "change", AcknowledgeIncident: "acknowledge"},
-    look=_audit_view,
+    audit_view=_audit_view,
     reducers=("alerts.incident_transitions",),
     of_tenants=("alert",),
     forget=_forget,

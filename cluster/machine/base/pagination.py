@@ -7,7 +7,7 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.machine.base.sorted_dict import PORTION, Search, names_after, settle
+from cluster.machine.base.sorted_dict import ITEMS_PER_YIELD, Search, names_after, settle
 from cluster.machine.limits.table import Subject
 from cluster.machine.task_declarations import declarations
 
@@ -22,8 +22,8 @@ def first_by(rows: Sequence[T], key: Callable[[T], Any], limit: int) -> Search[l
     """Return the first `limit` rows in the order of `key`, for which no index exists. Rows whose
     key is None are omitted."""
     found: list[tuple[Any, T]] = []
-    for start in range(0, len(rows), PORTION):
-        keyed = [(key(row), row) for row in rows[start : start + PORTION]]
+    for start in range(0, len(rows), ITEMS_PER_YIELD):
+        keyed = [(key(row), row) for row in rows[start : start + ITEMS_PER_YIELD]]
         more = [each for each in keyed if each[0] is not None]
         if more:
             found = sorted([*found, *more], key=itemgetter(0))[:limit]

@@ -42,8 +42,8 @@ class ResourceType(Struct, frozen=True, kw_only=True):
         commands: The commands that are not audited.
         audited: The commands that users issue, each with its verb in the audit trail.
         reducers: The modules with reducers that are not defined next to their commands.
-        look: Describes the target before and after each audited command. By default the target
-            is the row of the first table with the command's `name`, described by `shown`.
+        audit_view: Describes the target before and after each audited command. By default the
+            target is the row of the first table with the command's `name`, described by `shown`.
         of_tenants: The words that precede a tenant-prefixed name in the audit trail.
         tenants: The words that precede the name of a tenant itself.
         forget: A generator that deletes a tenant's data.
@@ -63,7 +63,7 @@ class ResourceType(Struct, frozen=True, kw_only=True):
     commands: tuple[type[Struct], ...] = ()
     audited: Mapping[type[Struct], str] = {}
     reducers: tuple[str, ...] = ()
-    look: AuditView | None = None
+    audit_view: AuditView | None = None
     shown: Callable[[Any], Any] = all_but_name
     of_tenants: tuple[str, ...] = ()
     tenants: tuple[str, ...] = ()
@@ -73,8 +73,8 @@ class ResourceType(Struct, frozen=True, kw_only=True):
     refusals: Mapping[Rejected, tuple[str, str]] = {}
 
     def audit_view_of(self, state: State, command: Any) -> tuple[str, Any]:
-        if self.look is not None:
-            return self.look(state, command)
+        if self.audit_view is not None:
+            return self.audit_view(state, command)
         table: Any = state.tables[self.tables[0]]
         row = table.find(command.name)
         return f"{self.name} {command.name}", None if row is None else self.shown(row)

@@ -18,7 +18,7 @@ V = TypeVar("V")
 T = TypeVar("T")
 Search = Generator[None, None, T]  # a generator that yields to the event loop
 
-PORTION = 500
+ITEMS_PER_YIELD = 500
 PENDING_MIN = 1_000  # pending changes that are tolerated, however small the table is
 
 
@@ -61,7 +61,7 @@ class Ordered(dict[K, V]):
         while not self.is_settled:
             if self._pending is None:
                 self._pending = dict.fromkeys(self)
-            some = list(islice(self._pending, PORTION))
+            some = list(islice(self._pending, ITEMS_PER_YIELD))
             for key in some:
                 del self._pending[key]
                 if key not in self:

@@ -184,7 +184,13 @@ def _correct(state: State, row: Function, called: Called, outcome: bytes) -> Non
     failed caller is retried, it continues with that result."""
     handled = followed(row) if state.level >= ISOLATION else 0
     records = tuple(
-        replace(each, kind=ENDED, value=outcome, at_ms=state.now_ms, heard=REPAIRED * (n < handled))
+        replace(
+            each,
+            kind=ENDED,
+            value=outcome,
+            at_ms=state.now_ms,
+            event_number=REPAIRED * (n < handled),
+        )
         if each.kind == BROKEN and each.name == called.wait.name
         else each
         for n, each in enumerate(row.records)

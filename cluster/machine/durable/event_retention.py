@@ -43,7 +43,7 @@ NAME_BYTES_MAX = 64 << 20
 HOLD_MS = 5_000  # until a protected event is considered for eviction again
 RECHECK_MIN_MS, RECHECK_MAX_MS = 60_000, 86_400_000  # for an event whose ttl has passed
 DROPPED_AT_ONCE = 200
-LOSS_REPORTED = "\n"  # key prefix in `Function.heard`; never part of an event name
+LOSS_REPORTED = "\n"  # key prefix in `Function.event_positions`; never part of an event name
 
 
 def tenant_of(state: State, name: str) -> str:
@@ -121,7 +121,7 @@ def slow_reader(state: State, row: Backlog) -> int:
         function = tables.functions.find(job_id)
         if function is None or job_id >= first.before_job or job_id not in tables.jobs:
             continue
-        if (function.heard or {}).get(row.name, 0) < first.number:
+        if (function.event_positions or {}).get(row.name, 0) < first.number:
             return job_id
     return 0
 
@@ -228,14 +228,14 @@ def report_loss(state: State, function: Function, wait: Wait) -> bool:
     """Return whether the wait must be refused because an event for it was dropped. The refusal
     stands until somebody retries the job, which accepts the loss."""
     for name in wait.events:
-        row, positions = state.tables[Backlogs].by_name.get(name), function.heard or {}
+        row, positions = state.tables[Backlogs].by_name.get(name), function.event_positions or {}
         if (
             row is None
             or function.job_id >= row.lost_before_job
             or positions.get(name, 0) >= row.lost
         ):
             continue
-        function.heard = positions = dict(positions)
+        function.event_positions = positions = dict(positions)
         if positions.setdefault(LOSS_REPORTED + name, function.restarts) == function.restarts:
             state.tables.functions.by_job[function.job_id] = function
             return True
@@ -252,6 +252,6 @@ def take_over(state: State) -> None:
     for job_id, function in sorted(state.tables.functions.by_job.items()):
         for wait in function.waits:
             note_wait(state, wait)
-        for name, number in (function.heard or {}).items():
+        for name, number in (function.event_positions or {}).items():
             state.tables[AskedTopics].add(name, tenant_of(state, name))
             note_read(state, job_id, name, number)

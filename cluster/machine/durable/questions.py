@@ -40,9 +40,10 @@ class Question(Struct, array_like=True, frozen=True, gc=False):
     """A question that a durable function asks a person.
 
     `schema` is the JSON Schema of the answer. `to` names the notification channel. The next
-    notification is due at `tell_ms` (0: none), and reminders follow every `remind_ms`. `told`
-    counts the notifications so far, and `message` is the job that sends the last one. Anyone who
-    has the `secret` may answer without an API key. `end` is empty while the question is open.
+    notification is due at `notify_ms` (0: none), and reminders follow every `remind_ms`.
+    `notifications` counts the notifications so far, and `message` is the job that sends the last
+    one. Anyone who has the `secret` may answer without an API key. `end` is empty while the
+    question is open.
     """
 
     text: Text
@@ -57,8 +58,8 @@ class Question(Struct, array_like=True, frozen=True, gc=False):
     queue: str = ""
     asked_ms: Ms = 0
     due_ms: Ms = 0
-    tell_ms: Ms = 0
-    told: Count = 0
+    notify_ms: Ms = 0
+    notifications: Count = 0
     message: Id = 0
     end: str = ""
     by: str = ""
@@ -80,11 +81,11 @@ class AnswerQuestion(Struct, array_like=True, frozen=True, gc=False, tag=145):
 
 class TellQuestion(Struct, array_like=True, frozen=True, gc=False, tag=146):
     """Create the notification jobs `messages` for a question, and schedule the next reminder for
-    `next_ms` (0: never). The command is rejected unless `told` equals the number of notifications
-    so far."""
+    `next_ms` (0: never). The command is rejected unless `notifications` equals the number of
+    notifications so far."""
 
     question_id: Id
-    told: Count
+    notifications: Count
     next_ms: Ms
     messages: JobGroup | None = None
 
@@ -129,8 +130,8 @@ class Questions(Rows[int, Question]):
             return
         self.open[row.id] = row
         self.of_queue.setdefault(row.queue, SortedList()).add(row.id)
-        if row.tell_ms:
-            self.to_notify.add((row.tell_ms, row.id))
+        if row.notify_ms:
+            self.to_notify.add((row.notify_ms, row.id))
 
     def _forget(self, question_id: int) -> None:
         row = self.open.pop(question_id, None)
@@ -140,8 +141,8 @@ class Questions(Rows[int, Question]):
         ids.remove(question_id)
         if not ids:
             del self.of_queue[row.queue]
-        if row.tell_ms:
-            self.to_notify.remove((row.tell_ms, row.id))
+        if row.notify_ms:
+            self.to_notify.remove((row.notify_ms, row.id))
 
     def end(self, question_id: int, end: str = OVER, by: str = "", now_ms: int = 0) -> None:
         """Close a question and drop its texts. Do nothing if it has already ended."""
@@ -149,7 +150,7 @@ class Questions(Rows[int, Question]):
         if row is not None:
             self.put(
                 replace(
-                    row, text="", schema=b"", note="", tell_ms=0, end=end, by=by, ended_ms=now_ms
+                    row, text="", schema=b"", note="", notify_ms=0, end=end, by=by, ended_ms=now_ms
                 )
             )
 
@@ -157,7 +158,8 @@ class Questions(Rows[int, Question]):
         for row in [*self.rows()]:
             moved = replace(
                 row, asked_ms=shift.past(row.asked_ms), due_ms=shift.due(row.due_ms, row.asked_ms),
-                tell_ms=shift.due(row.tell_ms, shift.from_ms), ended_ms=shift.past(row.ended_ms),
+                notify_ms=shift.due(row.notify_ms, shift.from_ms),
+                ended_ms=shift.past(row.ended_ms),
             )  # fmt: skip
             if moved.end:
                 self.ended[row.id] = moved
@@ -167,7 +169,7 @@ class Questions(Rows[int, Question]):
     def check(self) -> None:
         rows = list(self.open.values())
         assert not any(row.end for row in rows), "an ended question is listed as open"
-        assert list(self.to_notify) == sorted((r.tell_ms, r.id) for r in rows if r.tell_ms)
+        assert list(self.to_notify) == sorted((r.notify_ms, r.id) for r in rows if r.notify_ms)
         assert sum(map(len, self.of_queue.values())) == len(rows), "the queue index is wrong"
         assert len(self.ended) <= ENDED_MAX, "too many ended questions are remembered"
 
@@ -198,7 +200,7 @@ RESOURCE_TYPE = ResourceType(
     commands=(TellQuestion,),
     audited={AnswerQuestion: "answer"},
     reducers=("durable.step_and_wait_reducers",),
-    look=_audit_view,
+    audit_view=_audit_view,
     forget=_forget,
     refusals={
         Rejected.UNKNOWN: (

@@ -24,8 +24,8 @@ from cluster.machine.durable.questions import (
 )
 from cluster.machine.durable.step_journal import (
     ANSWER,
-    HEARD,
     OWN,
+    RECEIVED,
     AdvanceFunctions,
     Await,
     Begin,
@@ -55,8 +55,8 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from quorate.wire.durable import JOB_BYTES_MAX, STEPS_MAX, UNCLAIMED_EVENT
 
-# Prefix of a record number in `Function.heard`. The value is the attempt that gave the event back.
-# No event name contains this character.
+# Prefix of a record number in `Function.event_positions`. The value is the attempt that gave the
+# event back. No event name contains this character.
 UNCLAIMED = "\t"
 
 MOVES_PER_STEP = 500
@@ -65,9 +65,9 @@ MOVES_PER_STEP = 500
 def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
     """Note that the event in the record of this number reached only a cancelled wait."""
     record = row.records[number - 1] if number <= len(row.records) else None
-    if record is None or record.kind != HEARD or record.event.startswith(MAILBOX):
+    if record is None or record.kind != RECEIVED or record.event.startswith(MAILBOX):
         return Rejected.NOT_READY
-    row.heard = {**(row.heard or {}), f"{UNCLAIMED}{number}": attempt}
+    row.event_positions = {**(row.event_positions or {}), f"{UNCLAIMED}{number}": attempt}
     return 0
 
 
@@ -77,11 +77,13 @@ def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
     The function's next wait for such an event takes it over. Events that earlier attempts gave back
     are ignored, because a replay may have taken another path.
     """
-    positions = row.heard or {}
+    positions = row.event_positions or {}
     noted = {int(key[1:]): by for key, by in positions.items() if key.startswith(UNCLAIMED)}
     if not noted:
         return ()
-    row.heard = {key: value for key, value in positions.items() if not key.startswith(UNCLAIMED)}
+    row.event_positions = {
+        key: value for key, value in positions.items() if not key.startswith(UNCLAIMED)
+    }
     records = (each for n, each in enumerate(row.records, 1) if noted.get(n) == attempt)
     return tuple(
         replace(record, name=json.encode((UNCLAIMED_EVENT, number)), began=0)
@@ -112,8 +114,8 @@ def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
     questions(state).put(
         replace(
             question, id=number, job_id=job.id, wait=wait.number, queue=job.kind.spec.queue,
-            asked_ms=state.now_ms, due_ms=wait.due_ms, told=0, message=0,
-            tell_ms=max(state.now_ms, 1) if question.to else 0,
+            asked_ms=state.now_ms, due_ms=wait.due_ms, notifications=0, message=0,
+            notify_ms=max(state.now_ms, 1) if question.to else 0,
         )
     )  # fmt: skip
     return replace(wait, question=number)
@@ -139,13 +141,13 @@ def answer(state: State, command: AnswerQuestion, effects: Effects) -> Result:
 def notify_question(state: State, command: TellQuestion, effects: Effects) -> Result:
     table = questions(state)
     row = table.find(command.question_id)
-    if row is None or row.end or row.told != command.told:
+    if row is None or row.end or row.notifications != command.notifications:
         return Rejected.STALE_VERSION
-    notified, message = row.told, row.message
+    notified, message = row.notifications, row.message
     if command.messages is not None:
         message = create_group(state, command.messages, effects)[-1]
         notified += 1
-    table.put(replace(row, told=notified, message=message, tell_ms=command.next_ms))
+    table.put(replace(row, notifications=notified, message=message, notify_ms=command.next_ms))
     return DONE
 
 
@@ -188,7 +190,7 @@ def _advance(
         return Rejected.STALE_ATTEMPT
     table = state.tables.functions
     row = table.by_job.get(job.id) or table.new(job)
-    if row.attempt == move.attempt and move.number <= row.said:
+    if row.attempt == move.attempt and move.number <= row.move_number:
         return 0
     if job.id in refused:
         return Rejected.AFTER_REFUSED
@@ -203,7 +205,7 @@ def _advance(
     else:
         code = _apply_control_move(state, job, row, move, effects)
     if not code:
-        row.attempt, row.said = move.attempt, move.number
+        row.attempt, row.move_number = move.attempt, move.number
     return code
 
 

@@ -18,14 +18,14 @@ from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.schedule_timing_types import Count, Id, Ms
 from quorate.wire.durable import CANCELLATION_NAME
 
-# Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. HEARD: `event`
+# Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. RECEIVED: `event`
 # arrived. MISSED: a wait timed out. ENDED: the awaited job completed. BROKEN: the awaited job ended
 # without completing. ANSWER: a question was answered by the person named in `event`. SILENCE: a
 # question timed out.
-COMPLETED, FAILED, TRIED, SLEPT, HEARD, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
+COMPLETED, FAILED, TRIED, SLEPT, RECEIVED, MISSED, ENDED, BROKEN, ANSWER, SILENCE = range(10)
 # From feature level 12 on; see `cleanup_on_cancel.py`. CLEAN_UP: the function has steps to run when
 # it is cancelled. CANCELLED: it was cancelled, for the reason in `value`; if its total timeout was
-# the cause, `heard` is that timeout in milliseconds.
+# the cause, `event_number` is that timeout in milliseconds.
 CLEAN_UP, CANCELLED = 20, 21
 # The kinds of records that the function itself saves.
 OWN = frozenset({COMPLETED, FAILED, TRIED, SLEPT, MISSED, SILENCE, CLEAN_UP})
@@ -58,7 +58,7 @@ encode_with_values = msgpack.Encoder(enc_hook=_read_value).encode
 
 class Record(Struct, array_like=True, frozen=True, gc=False):
     """A journal entry for a step, sleep, call or wait. `began` is the number of records that
-    existed when the operation began. `heard` is the sequence number of the received `event`.
+    existed when the operation began. `event_number` is the sequence number of the received `event`.
 
     In a node's state, a large `value` may be a handle to a file (see
     `cluster.step_result_spilling`). Its `len()` is free. `bytes()` may read from disk, so the
@@ -74,7 +74,7 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     took_ms: Ms = 0
     attempt: Count = 0
     event: Annotated[str, Meta(max_length=250)] = ""
-    heard: Id = 0
+    event_number: Id = 0
 
     @property
     def size(self) -> int:
@@ -106,9 +106,9 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
 class Function(Struct, array_like=True, gc=False):
     """The durable state of one job: its records and open waits.
 
-    * `attempt`, `said`: the attempt that made the last move, and the number of that move.
+    * `attempt`, `move_number`: the attempt that made the last move, and the number of that move.
     * `away`: the attempt that suspended, and freed its worker, because it could only wait.
-    * `heard`: the number of the last event received, by event name.
+    * `event_positions`: the number of the last event received, by event name.
     * `restarts`: how often the function was retried by hand or renewed.
     * `times_away`, `left_ms`: how often the function has suspended, and when it last did.
     * `tenant`, `size`: whose storage share the function uses, and how many bytes.
@@ -118,10 +118,10 @@ class Function(Struct, array_like=True, gc=False):
     records: tuple[Record, ...] = ()
     waits: tuple[Wait, ...] = ()
     attempt: int = 0
-    said: int = 0
+    move_number: int = 0
     away: int = 0
     restarts: int = 0
-    heard: dict[str, int] | None = None
+    event_positions: dict[str, int] | None = None
     times_away: int = 0
     left_ms: int = 0
     tenant: str = ""

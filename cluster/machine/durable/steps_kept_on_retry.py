@@ -29,9 +29,10 @@ AGAIN = (TRIED, FAILED, BROKEN)
 # What a retry does with a failed step that other steps have followed. Those steps may have
 # compensated for earlier ones, and the cluster cannot tell.
 REFUSE, REPEAT, KEEP = range(3)
-# The `heard` of the record of a call that failed, was followed by steps, and has completed since.
+# The `event_number` of the record of a call that failed, was followed by steps, and has completed
+# since.
 REPAIRED = 1
-# The `heard` of the record of a call that was undone when its caller failed for good.
+# The `event_number` of the record of a call that was undone when its caller failed for good.
 UNDONE = 2
 
 
@@ -56,7 +57,9 @@ def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
     table = state.tables.functions
     if (row := table.find(job_id)) is not None:
         records = tuple(
-            replace(each, heard=UNDONE) if each.kind == ENDED and each.name in names else each
+            replace(each, event_number=UNDONE)
+            if each.kind == ENDED and each.name in names
+            else each
             for each in row.records
         )
         table.put_records(row, records)
@@ -77,11 +80,11 @@ def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> 
 
 
 def _is_repaired(record: Record) -> bool:
-    return record.kind == ENDED and record.heard == REPAIRED
+    return record.kind == ENDED and record.event_number == REPAIRED
 
 
 def _is_undone(record: Record) -> bool:
-    return record.kind == ENDED and record.heard == UNDONE
+    return record.kind == ENDED and record.event_number == UNDONE
 
 
 def repeat(
@@ -115,7 +118,7 @@ def repeat(
         ]
     if not any(each.kind == CANCELLED for each in compress(row.records, kept)):
         kept = [kept[n] and not _is_undone(each) for n, each in enumerate(row.records)]
-    row.heard = _rewound_positions(row, kept)
+    row.event_positions = _rewound_positions(row, kept)
     state.tables.mailboxes.rewind(job_id, row.records, kept)
     table.put_records(row, _filter_records(row.records, kept))
     row.restarts, row.away = row.restarts + 1, 0
@@ -146,8 +149,8 @@ def _filter_records(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Re
 
 def _rewound_positions(row: Function, kept: Sequence[bool]) -> dict[str, int] | None:
     """Rewind the function's event positions, so that events in dropped records arrive again."""
-    positions = dict(row.heard or {})
+    positions = dict(row.event_positions or {})
     for each, is_kept in zip(row.records, kept, strict=True):
         if each.event and not is_kept and not each.event.startswith(MAILBOX):
-            positions[each.event] = min(positions.get(each.event, 0), each.heard - 1)
+            positions[each.event] = min(positions.get(each.event, 0), each.event_number - 1)
     return positions or None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.machine.base.feature_levels import ISOLATION, RELAYS
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.step_journal import HEARD, Function, Record, Wait
+from cluster.machine.durable.step_journal import RECEIVED, Function, Record, Wait
 from cluster.machine.durable.table import PREFIX, Functions, PastEvent, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.effects import Effects
@@ -85,7 +85,7 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
 def next_event(state: State, row: Function, name: str) -> PastEvent | None:
     """Return the first kept event of this name that the function is entitled to and has not
     received."""
-    number = (row.heard or {}).get(name, 0)
+    number = (row.event_positions or {}).get(name, 0)
     if state.level < ISOLATION:
         return state.tables[PastEvents].after(name, number, row.job_id)
     backlog = state.tables[Backlogs].by_name.get(name)
@@ -93,10 +93,10 @@ def next_event(state: State, row: Function, name: str) -> PastEvent | None:
 
 
 def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effects: Effects) -> None:
-    row.heard = {**(row.heard or {}), event.name: event.number}
+    row.event_positions = {**(row.event_positions or {}), event.name: event.number}
     retention.note_read(state, row.job_id, event.name, event.number)
     name = next(name for name in wait.events if name == event.name)  # Share one string object.
-    end_wait(state, row, wait, HEARD, event.payload, effects, name, event.number)
+    end_wait(state, row, wait, RECEIVED, event.payload, effects, name, event.number)
 
 
 def forget_event(state: State, name: str, due_ms: int, effects: Effects) -> None:

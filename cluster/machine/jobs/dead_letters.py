@@ -432,7 +432,7 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Resu
 # There may be a million, of which a tenant owns a hundred. A filter on queues uses the index by
 # queue, unless it covers a large part of the table. The filter is evaluated once per spec.
 
-PORTION = 500
+JOBS_PER_YIELD = 500
 INDEX_SELECTIVITY_MIN = 8  # use the queue index if it selects at most one in 8 dead letters
 KINDS_KEPT = 1_000
 
@@ -481,8 +481,8 @@ def _portions(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[
         queues = [ids for name, ids in dead.by_queue.items() if wanted.is_of(name)]
         if sum(map(len, queues)) * INDEX_SELECTIVITY_MIN <= len(dead):
             ids = sorted([i for each in queues for i in each if i < before_id or not before_id])
-            for end in range(len(ids), 0, -PORTION):
-                yield ids[max(end - PORTION, 0) : end][::-1]
+            for end in range(len(ids), 0, -JOBS_PER_YIELD):
+                yield ids[max(end - JOBS_PER_YIELD, 0) : end][::-1]
             return
     while ids := _next(state, before_id):
         yield ids
@@ -495,4 +495,4 @@ def _next(state: State, before_id: int) -> list[int]:
     newest = state.tables.dead.irange(
         maximum=before_id or None, inclusive=(True, False), reverse=True
     )
-    return list(islice(newest, PORTION))
+    return list(islice(newest, JOBS_PER_YIELD))

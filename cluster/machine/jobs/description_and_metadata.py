@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import Shift
 
 AT_ONCE = 1_000  # jobs that get their notes between yields
-PORTION = 1_000  # notes that are searched between yields
+NOTES_PER_YIELD = 1_000  # notes that are searched between yields
 
 
 class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
@@ -169,8 +169,8 @@ class JobNotes:
         The table may change between chunks."""
         by_job, fits = self.by_job, wanted.fits
         ids = sorted(by_job)  # fast, because the ids are almost sorted
-        for end in range(bisect_left(ids, top), 0, -PORTION):
-            some = ids[max(end - PORTION, 0) : end]
+        for end in range(bisect_left(ids, top), 0, -NOTES_PER_YIELD):
+            some = ids[max(end - NOTES_PER_YIELD, 0) : end]
             texts = [by_job.get(job_id, b"") for job_id in some]
             if not wanted.may_fit(texts):
                 yield []

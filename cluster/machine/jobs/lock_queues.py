@@ -42,7 +42,7 @@ class Turn(Struct, array_like=True, frozen=True, gc=False):
         return Counter(self.locks)
 
 
-class Turns:
+class LockQueues:
     """The table of jobs that need locks, with the wait queues of each lock."""
 
     section = "turns"

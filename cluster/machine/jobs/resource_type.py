@@ -44,7 +44,7 @@ from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyColumns, KeyJo
 from cluster.machine.jobs.keys.outbox_deduplication import Relays, forget_relays
 from cluster.machine.jobs.links.commands import AssignNext, SubmitDated, SubmitLinked
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
-from cluster.machine.jobs.lock_queues import Turns
+from cluster.machine.jobs.lock_queues import LockQueues
 from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs, SubmitMixed
 
@@ -98,7 +98,7 @@ RESOURCE_TYPE = ResourceType(
         SHARING: (
             *(SubmitLinked, SubmitMixed, KeyJobs, KeyColumns, AssignNext, AssignRun, PostponeJobs),
             *(FailByOutage, ChangeJob, CorrectCost),
-            *(DependentTable, CallbackTable, JobKeys, Turns),
+            *(DependentTable, CallbackTable, JobKeys, LockQueues),
         ),
         HOLDS: (StoppingJobs,),
         RELAYS: (
@@ -112,7 +112,7 @@ RESOURCE_TYPE = ResourceType(
         ISOLATION: (SubmitDated, RetryFunctions, AssignSubmitted),
     },
     tables=(
-        *(DeadLetters, DependentTable, CallbackTable, JobKeys, Turns, StoppingJobs, Relays),
+        *(DeadLetters, DependentTable, CallbackTable, JobKeys, LockQueues, StoppingJobs, Relays),
         *(JobNotes, Spending),
     ),
     commands=(
@@ -160,7 +160,7 @@ RESOURCE_TYPE = ResourceType(
         "jobs.links.follow_up_immediate_dispatch",
         "jobs.submit_and_cancel",
     ),
-    look=_audit_view,
+    audit_view=_audit_view,
     forget=_forget,
     refusals={
         Rejected.UNKNOWN_JOB: ("unknown_job", "no job has this id"),

@@ -15,7 +15,7 @@ from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
 from cluster.machine.durable.step_journal import (
-    HEARD,
+    RECEIVED,
     Function,
     GiveBack,
     MailboxMove,
@@ -93,7 +93,7 @@ def receive(state: State, row: Function, wait: Wait, effects: Effects) -> None:
     topics = {name.removeprefix(MAILBOX): name for name in wait.events}
     if (message := take(state, row.job_id, topics)) is not None:
         name = topics[message.topic]
-        end_wait(state, row, wait, HEARD, message.payload, effects, name, message.id)
+        end_wait(state, row, wait, RECEIVED, message.payload, effects, name, message.id)
 
 
 def take(state: State, job_id: int, topics: Container[str]) -> Message | None:

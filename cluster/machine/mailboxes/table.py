@@ -180,8 +180,8 @@ class Mailboxes:
             return
         self.set_expiry(box, 0)
         for record in records:
-            if record.event.startswith(MAILBOX) and record.heard in box.unread:
-                message = box.unread.pop(record.heard)
+            if record.event.startswith(MAILBOX) and record.event_number in box.unread:
+                message = box.unread.pop(record.event_number)
                 box.received[message.id] = replace(message, received_ms=max(record.at_ms, 1))
 
     def rewind(self, job_id: int, records: Sequence[Record], kept: Sequence[bool]) -> None:
@@ -190,7 +190,9 @@ class Mailboxes:
         if (box := self.by_job.get(job_id)) is None:
             return
         gone = [each for each, is_kept in zip(records, kept, strict=True) if not is_kept]
-        self.give_back(job_id, [each.heard for each in gone if each.event.startswith(MAILBOX)])
+        self.give_back(
+            job_id, [each.event_number for each in gone if each.event.startswith(MAILBOX)]
+        )
         if any(each.kind == COMPLETED for each in gone):
             box.is_closed = False  # The step that closed the mailbox may have been dropped.
 

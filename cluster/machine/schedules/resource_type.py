@@ -95,7 +95,7 @@ RESOURCE_TYPE = ResourceType(
         CancelBackfill: "cancel backfill",
     },
     reducers=("schedules.backfills", "schedules.definition_reducers", "schedules.fire_and_replan"),
-    look=_audit_view,
+    audit_view=_audit_view,
     of_tenants=("schedule",),
     refusals={
         Rejected.UNKNOWN_SCHEDULE: ("unknown_schedule", "no schedule has this id"),

@@ -86,7 +86,11 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
     if cell is None or not cell.urls or cell.parent != cells.own_cell(state):
         return Rejected.NOT_READY
     has_room = cells.first_id(cell.number) > max(state.next_job_id, state.next_worker_id)
-    if not has_room or row.life != state.first_own_id or ineligible_tenants(state, row.tenants):
+    if (
+        not has_room
+        or row.incarnation != state.first_own_id
+        or ineligible_tenants(state, row.tenants)
+    ):
         return Rejected.NOT_READY
     if (yield from find_crossings(state, row.tenants)):
         return Rejected.IN_USE

@@ -30,7 +30,7 @@ RESOURCE_TYPE = ResourceType(
     commands=(BeginUndo,),
     audited={Undo: "undo"},
     reducers=("undo.job_restoration",),
-    look=_audit_view,
+    audit_view=_audit_view,
     forget=forget_tenant,
     refusals={
         Rejected.UNKNOWN: (

@@ -348,7 +348,7 @@ RESOURCE_TYPE = ResourceType(
     audited={DrainWorker: "drain", RemoveWorker: "remove"},
     reducers=("jobs.ending.worker_gone",),
     forget=_forget,
-    look=_audit_view,
+    audit_view=_audit_view,
     refusals={
         Rejected.UNKNOWN_WORKER: ("unknown_worker", "no worker has this id"),
     },

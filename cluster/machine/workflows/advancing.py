@@ -278,7 +278,7 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
     step = flow.steps[place]
     if flow.plans[place].is_group:
         yield from _item_ended(state, flow, place, finished, effects)
-        if step.state == RUNNING and step.completed not in flow.plans[place].told_at:
+        if step.state == RUNNING and step.completed not in flow.plans[place].awaited_counts:
             return
     elif job.id == step.job_id:
         if is_outcome_read(state, flow, place):

@@ -52,8 +52,8 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
 
     The payload is `texts` with `inputs` inserted between them. An input is the output of an earlier
     step, or the current item. A map step runs one job per item of the output of step `each`, or of
-    the literal list `items`. `told_at` lists the counts of completed items that later steps wait
-    for.
+    the literal list `items`. `awaited_counts` lists the counts of completed items that later steps
+    wait for.
     """
 
     id: str
@@ -65,7 +65,7 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     each: int | None = None
     items: bytes = b""
     max_parallel: Count = 0
-    told_at: tuple[Count, ...] = ()
+    awaited_counts: tuple[Count, ...] = ()
     queue_timeout_ms: Ms = 0
     total_timeout_ms: Ms = 0
     undo: Callback | None = None

@@ -15,7 +15,7 @@ class Graph(Struct, frozen=True, gc=False):
     """Lookup tables derived from a workflow's definition. All values are step indexes.
 
     * `followers`: the direct dependents of each step, in order.
-    * `told`: the steps whose outcome a later step or an undo reads.
+    * `outcome_needed`: the steps whose outcome a later step or an undo reads.
     * `lists`: the steps whose output a map step iterates over.
     * `waits`: the steps that wait for an event or a time.
     * `owners`: for each step, the step that stands for its nested workflow, or NOBODY. That step
@@ -25,7 +25,7 @@ class Graph(Struct, frozen=True, gc=False):
     """
 
     followers: tuple[tuple[int, ...], ...]
-    told: frozenset[int]
+    outcome_needed: frozenset[int]
     lists: frozenset[int]
     waits: tuple[int, ...]
     owners: tuple[int, ...]

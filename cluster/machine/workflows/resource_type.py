@@ -80,7 +80,7 @@ RESOURCE_TYPE = ResourceType(
         "workflows.submit_pause_cancel_retry",
         "workflows.rerun_and_mark_steps",
     ),
-    look=_audit_view,
+    audit_view=_audit_view,
     forget=_forget,
     refusals={
         Rejected.FULL: (

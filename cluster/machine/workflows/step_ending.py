@@ -42,7 +42,7 @@ def end_step(state: State, flow: Workflow, place: int, after: int, reason: str) 
 
 def is_outcome_read(state: State, flow: Workflow, place: int) -> bool:
     """Return whether a later step or an undo reads this step's outcome."""
-    return place in state.tables.workflows.graphs[flow.id].told
+    return place in state.tables.workflows.graphs[flow.id].outcome_needed
 
 
 def end_nested_workflow(state: State, flow: Workflow, place: int, payload: bytes) -> None:

@@ -26,7 +26,7 @@ from .idle_detection import HERE, WAIT, steps_of, variables_of
 Task = asyncio.Task[Any]
 
 WAIT_FOR = asyncio.wait_for.__code__  # It has a timer of its own before Python 3.12.
-HOLD_TURNS = 12
+HOLD_ITERATIONS = 12
 PASSED_ON_BY = ("outer", "waiter")  # Variables of the callbacks of `gather`, `shield` and `wait`.
 
 
@@ -223,15 +223,15 @@ def hold(timers: Sequence[Timer], then: Callable[[], None]) -> None:
     loop = asyncio.get_running_loop()
     held = [(each, loop.time() + left) for each in timers if (left := each.pause()) is not None]
 
-    def count_down(turns: int) -> None:
-        if turns:
-            loop.call_soon(count_down, turns - 1, context=Variables())
+    def count_down(iterations: int) -> None:
+        if iterations:
+            loop.call_soon(count_down, iterations - 1, context=Variables())
             return
         for timer, due in held:
             timer.resume(max(due - loop.time(), 0.0))
         then()
 
-    count_down(HOLD_TURNS)
+    count_down(HOLD_ITERATIONS)
 
 
 def _is_outside_call(step: Any) -> bool:

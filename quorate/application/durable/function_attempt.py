@@ -38,7 +38,7 @@ from .recorded_cancels_and_timeouts import (
     UNPROMPTED,
     Decision,
 )
-from .replay_order import TURNS, TURNS_MAX, ReplayQueue, turns
+from .replay_order import ITERATIONS, ITERATIONS_MAX, ReplayQueue, loop_iterations
 from .step_journal import OLDER_MESSAGE, SLEPT, StepJournal
 from .step_names import Name, StepNameError
 from .step_result_encoding import StepRefused, decoder_of, read_as, text_of
@@ -90,7 +90,9 @@ class Function:
         self._live = ReplayQueue({})  # Orders the new results of concurrent calls.
         self._knows_past = False
         self._began_at = time.monotonic()
-        self._turns_left = 0  # Not 0: the code may still be reacting to its last call or result.
+        self._iterations_left = (
+            0  # Not 0: the code may still be reacting to its last call or result.
+        )
         self._saving_error: asyncio.Task[None] | None = None  # See `ERROR_OUTSIDE_STEPS`.
         # Results that the store has not acknowledged yet.
         self._saving: dict[bytes, asyncio.Future[None]] = {}
@@ -224,20 +226,20 @@ class Function:
         call = _Call(self, key, kind, kind != "step")
         self.used.add(key)
         self.calls += 1
-        call.is_unprompted = bool(self._open) and not self._turns_left
+        call.is_unprompted = bool(self._open) and not self._iterations_left
         self._open[call] = None
         return call
 
     def _expect_reaction(self) -> None:
         """Treats what the code does in the next few event loop iterations as a reaction to its last
         call or result."""
-        if not self._turns_left:
+        if not self._iterations_left:
             asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
-        self._turns_left = TURNS_MAX
+        self._iterations_left = ITERATIONS_MAX
 
     def _count_turn(self) -> None:
-        self._turns_left -= 1
-        if self._turns_left:
+        self._iterations_left -= 1
+        if self._iterations_left:
             asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
 
     def _is_straight_line(self, step: _Call) -> bool:
@@ -387,7 +389,7 @@ class Function:
         if self._journal.saved or self._replay_queue.is_giving:
             await self._replay_queue.over()
         if len(self._open) > 1:
-            await turns(TURNS)  # Calls that the code has just cancelled notice it.
+            await loop_iterations(ITERATIONS)  # Calls that the code has just cancelled notice it.
         if self._timed:
             for timer, calls in [*self._timed.values()]:
                 if timer.has_expired():
@@ -422,7 +424,7 @@ class Function:
         ]
         if due:
             await asyncio.wait(due)
-            await turns(3 * TURNS)  # The code may cancel the caller now.
+            await loop_iterations(3 * ITERATIONS)  # The code may cancel the caller now.
 
     # -- decisions -------------------------------------------------------------------------------
 
@@ -697,7 +699,7 @@ class Function:
             self._spawn(self._fire(call, call.task, decision))
 
     async def _fire(self, call: _Call, task: asyncio.Task[Any], decision: Decision) -> None:
-        for _ in range(TURNS_MAX):  # The code may still be on its way to the timer.
+        for _ in range(ITERATIONS_MAX):  # The code may still be on its way to the timer.
             if call not in self._open or max(decision.outer_timers, default=-1) < len(call.timers):
                 break
             self._find_timers(call)
@@ -820,7 +822,7 @@ class Function:
         if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
             task.uncancel()
         while self._context.is_cleaning_up:
-            await turns(TURNS_MAX)
+            await loop_iterations(ITERATIONS_MAX)
             branches = {call.runner: call for call in self._open if call.runner is not None}
             if not branches:
                 return
@@ -838,7 +840,7 @@ class Function:
         loop, context = asyncio.get_running_loop(), self._context
         if context.unawaited is not None and context.unawaited.may_begin():
             with suppress(asyncio.CancelledError):
-                await turns(TURNS)
+                await loop_iterations(ITERATIONS)
         self._is_finishing = True
         # No attempt follows a completed one, so the wait for abandoned steps can be limited.
         give_up_at = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
@@ -924,7 +926,7 @@ class Function:
             if self._context.cancelled:
                 return
             await asyncio.wait(running)
-            await turns(TURNS_MAX)  # Its next call begins.
+            await loop_iterations(ITERATIONS_MAX)  # Its next call begins.
 
     async def _stop_threads(self) -> None:
         """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
@@ -956,7 +958,7 @@ class Function:
         self._cancelled_task = self._context.main_task
         if self._cancelled_task is not None:
             self._cancelled_task.cancel()
-        self._cancelling = self._spawn(turns(TURNS_MAX))
+        self._cancelling = self._spawn(loop_iterations(ITERATIONS_MAX))
 
     # -- names and moves -------------------------------------------------------------------------
 
@@ -1494,7 +1496,7 @@ class _Call(msgspec.Struct, eq=False):
         if kind is GeneratorExit:
             return
         if kind is not None or function._open:
-            self.is_unprompted = not function._turns_left
+            self.is_unprompted = not function._iterations_left
             function._expect_reaction()
         if self._ended is not None:
             self._ended.set_result(None)

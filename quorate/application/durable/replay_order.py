@@ -20,8 +20,8 @@ from heapq import heapify, heappop, heappush
 from ...wire.durable import StepView
 from .recorded_cancels_and_timeouts import Decision
 
-TURNS = 3  # loop iterations that code needs to act on one result
-TURNS_MAX = 30  # for code that has changed, or does other things first
+ITERATIONS = 3  # loop iterations that code needs to act on one result
+ITERATIONS_MAX = 30  # for code that has changed, or does other things first
 
 
 class ReplayQueue:
@@ -81,7 +81,7 @@ class ReplayQueue:
         """Returns once no result has been requested for a few loop iterations."""
         if self._giving is None and not self._saved:
             return
-        await turns(TURNS)
+        await loop_iterations(ITERATIONS)
         while self._giving is not None:
             await asyncio.wait((self._giving,))
 
@@ -94,8 +94,8 @@ class ReplayQueue:
     async def _give(self) -> None:
         try:
             while self._asked:
-                await turns(TURNS)
-                for _ in range(TURNS_MAX):
+                await loop_iterations(ITERATIONS)
+                for _ in range(ITERATIONS_MAX):
                     if not self._expects(self._asked[0][0]):
                         break
                     await asyncio.sleep(0)
@@ -106,7 +106,7 @@ class ReplayQueue:
                 future = heappop(self._asked)[2]
                 if not future.done():
                     future.set_result(None)
-            await turns(TURNS)
+            await loop_iterations(ITERATIONS)
         finally:
             self._giving, self.is_giving = None, False
             if self._asked:  # A request came during the last iterations.
@@ -126,7 +126,7 @@ class ReplayQueue:
             self._changed = loop.create_future()
             if not (await asyncio.wait((self._changed,), timeout=due - loop.time()))[0]:
                 self._unprompted.pop(key, None)
-            await turns(TURNS)  # The call asks for its own result.
+            await loop_iterations(ITERATIONS)  # The call asks for its own result.
         self._awaited = None
 
     def _expects(self, place: float) -> bool:
@@ -139,6 +139,6 @@ class ReplayQueue:
         return bool(self._began) and self._began[0][0] < place
 
 
-async def turns(count: int) -> None:
+async def loop_iterations(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)

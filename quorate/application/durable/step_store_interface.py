@@ -103,13 +103,13 @@ class Store(Protocol):
         preserved."""
 
 
-async def held(store: Store, say: Callable[[StepMove], Awaitable[MoveAnswer]]) -> MoveAnswer:
+async def held(store: Store, send: Callable[[StepMove], Awaitable[MoveAnswer]]) -> MoveAnswer:
     """Waits until the cluster confirms that this attempt owns the job, or returns its refusal.
     Otherwise another attempt may have run the next step already."""
     asked_at, answer = None, MoveAnswer()
     while not answer.code and not store.is_held(asked_at):
         asked_at = asyncio.get_running_loop().time()
-        answer = await say(ASKS)
+        answer = await send(ASKS)
     return answer
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 SUSPEND_SECONDS_MAX = 10 * 365 * 86_400.0
 PAUSES_MAX = 10  # the longest interval between idle checks, as a multiple of `stay_seconds`
 
-TURNS = 5
+IDLE_ITERATIONS = 5
 
 Waited = asyncio.Future[None]
 
@@ -176,7 +176,7 @@ class Waits:
         with suppress(QuorateError):  # The next call of the function gets this error, too.
             await self._function.save_decisions()
         await asyncio.sleep(pause)  # Functions that leave together share one task snapshot.
-        for _ in range(TURNS):  # A task that has just ended may be about to wake others.
+        for _ in range(IDLE_ITERATIONS):  # A task that has just ended may be about to wake others.
             await asyncio.sleep(0)
         ready = self._ready(considered_at)
         # The cluster would not know about waits that have ended meanwhile.

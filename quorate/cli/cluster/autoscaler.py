@@ -173,13 +173,13 @@ class Command:
 
 
 class Size:
-    """Tracks the target size of one pool. `told` is the size last passed to the command."""
+    """Tracks the target size of one pool. `requested` is the size last passed to the command."""
 
     def __init__(self, bounds: Bounds, present: int, now_s: float) -> None:
         self._bounds = bounds
         self._wanted = deque([(now_s, present)])  # Sliding-window maxima, in decreasing order.
-        self.told = present
-        self.told_s = float("-inf")
+        self.requested = present
+        self.requested_at_s = float("-inf")
         # A previous autoscaler may have drained workers without running its command.
         self.is_new = True
         self.is_leaving = False  # Workers were drained, and the command has not yet succeeded.
@@ -194,8 +194,8 @@ class Size:
         while times[0][0] <= now_s - bounds.calm_seconds and len(times) > 1:
             times.popleft()
         most = min(max(times[0][1], bounds.minimum), bounds.maximum)
-        step = bounds.step or abs(most - self.told)
-        return max(self.told - step, min(self.told + step, most))
+        step = bounds.step or abs(most - self.requested)
+        return max(self.requested - step, min(self.requested + step, most))
 
 
 class Actuator:
@@ -291,7 +291,7 @@ class Actuator:
         if size is None:
             size = self._sizes[view.pool] = Size(self._bounds, view.workers, now_s)
         elif not is_ours:
-            size.told, size.is_new = view.workers, True
+            size.requested, size.is_new = view.workers, True
         return size.next(view.wanted_workers, now_s)
 
     async def _fit(self, view: PoolView, workers: int) -> None:
@@ -307,10 +307,10 @@ class Actuator:
             size.is_new = False
         if not size.is_leaving:
             if view.workers == workers:
-                size.told = workers
+                size.requested = workers
                 return
             now_s = asyncio.get_running_loop().time()
-            if workers == size.told and now_s < size.told_s + REPEAT_SECONDS:
+            if workers == size.requested and now_s < size.requested_at_s + REPEAT_SECONDS:
                 return  # The last command may still take effect.
         size.is_leaving |= workers < view.workers
         released = await self._release(view, workers)
@@ -318,7 +318,7 @@ class Actuator:
         print(f"{view.pool}: {view.workers} workers, {workers} wanted{why}", flush=True)
         texts = {"pool": view.pool, "workers": str(workers), "released": released}
         if await self._command.run(**texts):
-            size.told, size.told_s = workers, asyncio.get_running_loop().time()
+            size.requested, size.requested_at_s = workers, asyncio.get_running_loop().time()
             size.is_leaving = False
 
     async def _release(self, view: PoolView, keep: int) -> str:

@@ -11,13 +11,13 @@ T = TypeVar("T")
 
 
 async def ignore_own_conflict(
-    change: Awaitable[T], look: Callable[[], Awaitable[T]], is_done: Callable[[T], bool]
+    change: Awaitable[T], read_state: Callable[[], Awaitable[T]], is_done: Callable[[T], bool]
 ) -> T:
     """Returns the result of `change`. If a retry of it gets a Conflict, fetches the current state
-    with `look`, and returns that state if `is_done` accepts it."""
+    with `read_state`, and returns that state if `is_done` accepts it."""
     try:
         return await change
     except Conflict as refused:
-        if not refused.is_repeated or not is_done(found := await look()):
+        if not refused.is_repeated or not is_done(found := await read_state()):
             raise
         return found

@@ -141,7 +141,7 @@ class Backups:
             async for chunk in chunks:
                 file.write(chunk)
                 file.flush()
-                for index in reached.hear(chunk):
+                for index in reached.feed(chunk):
                     after = index
                 yield after
 

@@ -22,13 +22,13 @@ V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 P = ParamSpec("P")
 
-FEW = 1_000  # Bulk operations on up to this many jobs get the normal timeout.
+SMALL_BULK_MAX = 1_000  # Bulk operations on up to this many jobs get the normal timeout.
 MANY_SECONDS = 60.0  # The timeout for larger ones, which the cluster runs in parts.
 
 
 def seconds_for(ids: Sequence[str] | None) -> float:
     """Returns the timeout for a bulk operation on `ids`. None means all jobs matching a filter."""
-    return MANY_SECONDS if ids is None or len(ids) > FEW else ATTEMPT_TIMEOUT_SECONDS
+    return MANY_SECONDS if ids is None or len(ids) > SMALL_BULK_MAX else ATTEMPT_TIMEOUT_SECONDS
 
 
 class Resource(Generic[V]):

@@ -40,7 +40,9 @@ def without_user(url: str) -> str:
 
 
 SECRETS_MAX = 1_000  # the oldest are forgotten
-FEW = 100  # Up to this many prefixes are searched one by one. With more, the text is scanned.
+SEARCHED_PREFIXES_MAX = (
+    100  # Up to this many prefixes are searched one by one. With more, the text is scanned.
+)
 
 
 class Mask:
@@ -87,7 +89,7 @@ class Mask:
     def _places(self, text: str) -> list[int]:
         """Returns the offsets in `text` at which a secret may start."""
         starts, size = self._starts, FRAGMENT_CHARACTERS
-        if len(starts) > FEW:
+        if len(starts) > SEARCHED_PREFIXES_MAX:
             return [at for at in range(len(text) - size + 1) if text[at : at + size] in starts]
         places = []
         for start in tuple(starts):

@@ -274,7 +274,7 @@ def _run(task: Task, sender: WorkerSender, request: Request, kept: RetryCheckpoi
     if request.is_replaced:
         return records.as_output({"state": records.MOVED})
     if outcome.state == states.IGNORED:
-        return records.as_output(records.state_of(*request.said_state or (states.PENDING, None)))
+        return records.as_output(records.state_of(*request.custom_state or (states.PENDING, None)))
     if outcome.state != states.RETRY:
         records.log_state(context, states.FAILURE, value)
     raise value
@@ -439,7 +439,7 @@ def _retry(sender: WorkerSender, request: Request, retry: Retry, kept: RetryChec
 
 def _custom_outcome(request: Request) -> Any:
     """Returns or raises the final state that a task set with `update_state` before Ignore."""
-    state, meta = request.said_state or ("", None)
+    state, meta = request.custom_state or ("", None)
     if state not in states.EXCEPTION_STATES:
         return encode(meta) if state == states.SUCCESS else None
     details = meta if isinstance(meta, dict) else {"exc_message": meta}

@@ -105,7 +105,7 @@ class Request:
         self.chain: Any = None
         self.is_entered = False  # The task function has been called.
         self.wanted_retry: Exception | None = None  # Set by `retry(throw=False)`.
-        self.said_state: tuple[str, Any] | None = None  # Set by `update_state`.
+        self.custom_state: tuple[str, Any] | None = None  # Set by `update_state`.
         self.replaced_task_nesting = 0
         self.is_replaced = False  # Another job has taken over the task id.
         self.outcome: Any = None  # In a worker, the Outcome that the hooks are being called for.

@@ -339,7 +339,7 @@ def _fraction(meta: Any) -> float | None:
 
 
 def state_from_progress(message: str | None) -> dict[str, Any] | None:
-    """Returns the state that `tell` has stored, or None for any other progress message."""
+    """Returns the state that `update_state` has stored, or None for any other progress message."""
     try:
         fields = msgspec.json.decode(message or "")
     except msgspec.DecodeError:

@@ -46,7 +46,7 @@ class DrillContext:
         queue: str,
         folder: Path,
         report: Report,
-        say: Callable[[str], None],
+        print_progress: Callable[[str], None],
         cell: str = "",
     ) -> None:
         self.cell = cell  # Empty if the cluster has no cells.
@@ -55,7 +55,7 @@ class DrillContext:
         self.queue = queue
         self.folder = folder
         self.report = report
-        self.say = say
+        self.print_progress = print_progress
         self.announcement = ""
         self.abort_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.release = folder / "release"  # the file that the running jobs wait for
@@ -69,7 +69,9 @@ class DrillContext:
 
     def judge(self, criterion: Criterion) -> None:
         self.report.criteria.append(criterion)
-        self.say(f"  {'PASS' if criterion.passed else 'FAIL'}  {criterion.name}: {criterion.found}")
+        self.print_progress(
+            f"  {'PASS' if criterion.passed else 'FAIL'}  {criterion.name}: {criterion.found}"
+        )
 
     async def find_nodes(self) -> None:
         """Adds all reachable members to the client's nodes, because the given node may be the one

@@ -36,7 +36,7 @@ PROBLEMS = (QuorateError, OSError, TimeoutError)
 
 
 async def run(
-    kind: type[Drill], client: Client, options: Options, say: ProgressPrinter,
+    kind: type[Drill], client: Client, options: Options, print_progress: ProgressPrinter,
     began: Callable[[DrillContext], None] = lambda context: None,
 ) -> Report:  # fmt: skip
     """Runs a drill and returns its report. `began` receives the context, with which it can abort.
@@ -46,12 +46,14 @@ async def run(
     if cell := await stay_in_cell(client):
         report.notes.append(f"This drill covers only the cell {cell}.")
     with tempfile.TemporaryDirectory(prefix=f"quorate-{queue}-") as folder:
-        context = DrillContext(client, options, queue, Path(folder), report, say, cell)
+        context = DrillContext(client, options, queue, Path(folder), report, print_progress, cell)
         began(context)
         await context.find_nodes()
         script = kind(context)  # Create it first, so that a failure leaves no announcement.
         context.announcement = await announce(client, kind.name, queue, options.minutes)
-        say(f"drill {kind.name}: queue {queue}; to end it early: Ctrl-C or quorate drill abort")
+        print_progress(
+            f"drill {kind.name}: queue {queue}; to end it early: Ctrl-C or quorate drill abort"
+        )
         watch = asyncio.create_task(until_withdrawn(client, context.announcement))
         watch.add_done_callback(partial(_withdrawn, context))
         try:
@@ -84,14 +86,14 @@ async def _run_steps(context: DrillContext, steps: Sequence[Step]) -> None:
         if stopped and step.phase != "failback":
             context.report.steps.append(StepRecord(step.phase, step.text, "skipped", 0.0))
             continue
-        context.say(f"{step.phase}: {step.text}")
+        context.print_progress(f"{step.phase}: {step.text}")
         record = await _step(context, step)
         context.report.steps.append(record)
         if record.outcome != "done":
-            context.say(f"  {record.outcome}: {record.detail}")
+            context.print_progress(f"  {record.outcome}: {record.detail}")
             stopped = True
         elif record.detail:
-            context.say(f"  {record.detail}")
+            context.print_progress(f"  {record.detail}")
 
 
 async def _step(context: DrillContext, step: Step) -> StepRecord:
@@ -125,7 +127,7 @@ def _reason_of(context: DrillContext, error: BaseException) -> str:
         return "it took too long"
     if isinstance(error, PROBLEMS):
         return str(error) or type(error).__name__
-    context.say("".join(traceback.format_exception(error)))
+    context.print_progress("".join(traceback.format_exception(error)))
     return f"{type(error).__name__}: {error}"
 
 

@@ -100,7 +100,7 @@ def _entry(state: Mapping[str, Any], namesakes: set[str]) -> Entry:
                 "(module:scheduler)"
             )
         body = _body(state, state.get("live"))
-        return Planned(line=line, text=text, name=name, body=body, told=_notes(state, body))
+        return Planned(line=line, text=text, name=name, body=body, assumptions=_notes(state, body))
     except (UnsupportedEntry, KeyError, TypeError, ValueError) as error:
         return Refused(line=line, text=text, name=name or str(state["func"]), why=str(error))
 

@@ -192,7 +192,7 @@ def _entry(
         if has_dates([more.get("args"), more.get("kwargs")]):
             assumptions.append("dates in the arguments reach the task as ISO 8601 strings")
         _add_options(body, more.get("options") or {}, assumptions)
-        return Planned(text=text, name=name, body=body, told=assumptions)
+        return Planned(text=text, name=name, body=body, assumptions=assumptions)
     except (UnsupportedEntry, KeyError, TypeError, ValueError) as error:
         return Refused(text=text, name=name, why=str(error))
 

@@ -154,7 +154,8 @@ class _Reader:
             body["overlap"] = "skip"
         body["payload"], more = self._payload(rest)
         return Planned(
-            line=number, text=line, body=body, told=[*assumptions, *more, *self._around(body)],
+            line=number, text=line, body=body,
+            assumptions=[*assumptions, *more, *self._around(body)],
             mails=self._variables.get("MAILTO") != "",  # By default cron mails the user.
         )  # fmt: skip
 

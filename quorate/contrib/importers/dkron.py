@@ -111,7 +111,8 @@ def _planned(
     if owner := job.get("owner_email"):
         assumptions.append(f"{owner} gets no mail: --notify CHANNEL creates an alert for failures")
     return Planned(
-        line=line_of(job), text=_shown(job), name=str(job["name"]), body=body, told=assumptions,
+        line=line_of(job), text=_shown(job), name=str(job["name"]), body=body,
+        assumptions=assumptions,
         mails=bool(owner),
     )  # fmt: skip
 

@@ -26,14 +26,14 @@ class Planned(msgspec.Struct, frozen=True, kw_only=True):
 
     `line` is where the entry starts, or 0 if the source has no lines. `text` shows the entry to the
     user. `name` is its name in the source, and empty for a crontab line. `body` is the request that
-    creates the schedule, without an id. `told` has a note for each difference from the source.
-    `mails` says whether the source sends mail about a run."""
+    creates the schedule, without an id. `assumptions` has a note for each difference from the
+    source. `mails` says whether the source sends mail about a run."""
 
     line: int = 0
     text: str
     name: str = ""
     body: Mapping[str, Any]
-    told: Sequence[str] = ()
+    assumptions: Sequence[str] = ()
     mails: bool = False
 
 

@@ -58,7 +58,9 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
                 body |= _as_command(pod, _namespace(value), values, assumptions)
             else:
                 body |= _as_pod(value, body["timeout_seconds"], is_mixed, assumptions)
-            entries.append(Planned(line=line, text=text, name=name, body=body, told=assumptions))
+            entries.append(
+                Planned(line=line, text=text, name=name, body=body, assumptions=assumptions)
+            )
         except UnsupportedEntry as error:
             entries.append(Refused(line=line, text=text, name=name, why=str(error)))
         except (AttributeError, LookupError, TypeError, ValueError) as error:

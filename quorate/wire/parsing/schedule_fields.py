@@ -143,10 +143,10 @@ NAMES_CALENDARS: Schema = {
         with_fields({"calendars": {"minItems": 1, "type": "array"}}, "calendars"),
     ]
 }
-BESIDE = "write the anchor beside its every_seconds, inside any_of"
+MISPLACED_ANCHOR = "write the anchor beside its every_seconds, inside any_of"
 TIMING_RULES: tuple[Rule, ...] = (
     exactly_one("schedule", "every_seconds", "at", "any_of"),
-    Rule(not_both("anchor", "any_of", BESIDE).broken, silent),
+    Rule(not_both("anchor", "any_of", MISPLACED_ANCHOR).broken, silent),
     OWN_ANCHOR,
     within("any_of"),
     within("except_"),

@@ -29,7 +29,7 @@ class Interrupting(MemoryStore):
 
     async def send_move(self, said: StepMove) -> MoveAnswer:
         answer = await super().send_move(said)
-        if len(self.said) == self.after:
+        if len(self.moves) == self.after:
             assert self.attempts is not None
             self.attempts.runner.drop([self.attempts.run.key])
             self.saved = {bytes(item.result) for item in self.ended if item.kind == "step"}
@@ -68,7 +68,7 @@ async def test_it_is_interrupted_after_each_word(
         attempts, step = job(function, store)
         store.attempts = attempts
         assert await attempts.result() == returned, after
-        is_over = len(store.said) < after
+        is_over = len(store.moves) < after
         allowed = MAY_REPEAT.get(function, {})
         again = [n for n, count in step.done.items() if count > allowed.get(n, 1)]
         assert not store.saved & {b"%d" % number for number in again}, after

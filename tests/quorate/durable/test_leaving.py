@@ -231,7 +231,7 @@ async def test_it_can_be_stopped_wherever_it_is(how: str, where: str) -> None:
     elif where == "step":
         await asyncio.sleep(0.01)
     else:
-        await until(lambda: job.store.said)
+        await until(lambda: job.store.moves)
         await asyncio.sleep(0.01)
     if how == "release_all":
         job.runner.release_all()

@@ -65,7 +65,7 @@ def test_a_user_before_the_command_is_the_one_that_a_worker_needs() -> None:
     assert (line.body["requires"], line.body["jitter_seconds"]) == ({"user": "www-data"}, 300)
     (line,) = planned(text, users=True, as_worker=True)
     assert "requires" not in line.body
-    assert "not as www-data" in line.told[0]
+    assert "not as www-data" in line.assumptions[0]
 
 
 @pytest.mark.parametrize(
@@ -206,4 +206,4 @@ def test_backslashes_are_read_as_in_debians_cron() -> None:
     (line,) = planned(r"@daily a\\b \n \% c\\%in\\put\%")
     assert line.body["payload"]["command"] == "cd; a\\b \\n % c\\"
     assert line.body["payload"]["stdin"] == "in\\\\put%\n"
-    assert "Cronie" in line.told[0]
+    assert "Cronie" in line.assumptions[0]

@@ -76,7 +76,7 @@ def test_a_cronjob_keeps_its_time_policies_and_environment() -> None:
     pytest.importorskip("yaml")
     entries = on_worker(yaml_documents(MANIFEST))
     assert [each.line for each in entries] == [4, 33, 36]
-    assert any("not as 0" in each for each in entries[0].told)  # type: ignore[union-attr]
+    assert any("not as 0" in each for each in entries[0].assumptions)  # type: ignore[union-attr]
     body = plans(entries)["shop:dump"]
     # A star with a step restricts the day there, so one of both days is enough.
     assert (body["schedule"], body["timezone"]) == ("0 3 1-31/2 * 1", "Europe/Berlin")
@@ -231,7 +231,7 @@ def test_a_cronjob_runs_as_a_job_with_its_pod_template() -> None:
     (entry,) = read(cronjob(pod, namespace="shop"))
     assert (entry.body["name"], entry.body["requires"]) == ("kubernetes", {"namespace": "shop"})
     assert (entry.body["timeout_seconds"], "total_timeout_seconds" in entry.body) == (60, False)
-    assert "--kubernetes shop --label namespace=shop" in entry.told[-1]
+    assert "--kubernetes shop --label namespace=shop" in entry.assumptions[-1]
 
     payload = msgspec.convert(entry.body["payload"], KubernetesPayload)
     submitted = manifest_of(payload, "job-1", {})
@@ -341,7 +341,9 @@ def test_clock_changes_and_intervals_follow_the_source() -> None:
     later = {**value, "status": {"lastScheduleTime": "2026-07-09T04:05:06Z"}}
     assert read(value)[0].body == read(later)[0].body
     assert read(value)[0].body["anchor"] == "2000-01-01T04:05:06.000Z"
-    assert "counts from the import" in read(cronjob(POD, {"schedule": "@every 1h"}))[0].told[0]
+    assert (
+        "counts from the import" in read(cronjob(POD, {"schedule": "@every 1h"}))[0].assumptions[0]
+    )
 
 
 def dkron_entries(*jobs: dict[str, Any]) -> list[Any]:
@@ -356,7 +358,7 @@ def test_a_disabled_child_is_left_out_with_its_own_children() -> None:
     ]  # fmt: skip
     (entry,) = dkron_entries(*jobs)
     assert ("on_success" in entry.body, entry.body["overlap"]) == (False, "skip")
-    assert any("off is disabled" in note for note in entry.told)
+    assert any("off is disabled" in note for note in entry.assumptions)
     (entry,) = dkron_entries(*jobs, job("on", parent_job="top"))
     assert entry.body["on_success"]["payload"] == {"command": ["echo", "on x"]}
 

@@ -150,7 +150,7 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
     if row.cancellation() is None:
         record = row.new_cancellation(DEADLINE_TEXT, state.now_ms, job.attempt)
         timeout_ms = max(extra.deadline_ms - job.created_ms, 1)
-        table.add(row, msgspec.structs.replace(record, heard=timeout_ms))
+        table.add(row, msgspec.structs.replace(record, event_number=timeout_ms))
     if extra.deadline_timer is not None:
         state.timers.drop(extra.deadline_timer)
     extra.deadline_ms, extra.deadline_timer = 0, None
@@ -160,10 +160,10 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
 def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effects) -> None:
     """End a job after its clean-up steps, with the outcome that it would have had without them."""
     record = state.tables.functions.by_job[job.id].cancellation()
-    if record is None or not record.heard:
+    if record is None or not record.event_number:
         _end_as_asked(state, job, reason or "cancelled", log, effects)
         return
-    extra_of(job).deadline_ms = job.created_ms + record.heard
+    extra_of(job).deadline_ms = job.created_ms + record.event_number
     state.dead_letter(
         job, Finished(job, state.now_ms, None, "deadline", CLEANED_UP_TEXT, log), effects
     )

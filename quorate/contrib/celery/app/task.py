@@ -275,7 +275,7 @@ class Task:
                 "update_state() for another task is not supported. Leave out task_id, and keep "
                 "shared progress in your own database."
             )
-        request.said_state = state or "PROGRESS", meta
+        request.custom_state = state or "PROGRESS", meta
         if request.sender is not None:
             report_state(request.sender, state or "PROGRESS", meta)
 

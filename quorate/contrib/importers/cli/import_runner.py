@@ -487,7 +487,7 @@ def show_report(args: Namespace, plans: Sequence[Plan]) -> None:
         if wants_json(args):
             print_rows(args, (_fields(row, _becomes(row, args.prune)) for row in plan.rows), ())
             continue
-        print(f"{plan.source.name}: {'; '.join(plan.source.told)}")
+        print(f"{plan.source.name}: {'; '.join(plan.source.assumptions)}")
         place = ""
         for row in plan.rows:
             if len(plan.source.parts) > 1 and row.entry and row.place != place:
@@ -518,7 +518,7 @@ def _fields(row: Row, becomes: str) -> dict[str, Any]:
     if step is not None:
         found |= {"schedule_id": step.id, "definition": step.body or None}
     if isinstance(entry, Planned):
-        found |= {"next": list(row.runs), "told": list(entry.told)}
+        found |= {"next": list(row.runs), "told": list(entry.assumptions)}
     return {name: value for name, value in found.items() if value is not None}
 
 
@@ -547,7 +547,7 @@ def _show_remarks(plan: Plan, rows: Iterable[Row]) -> None:
     """Prints each note once, with the entries that it applies to."""
     remarks: dict[str, list[str]] = {}
     for row in rows:
-        for text in row.entry.told if isinstance(row.entry, Planned) else ():
+        for text in row.entry.assumptions if isinstance(row.entry, Planned) else ():
             where = _entry(row).removeprefix("line ")
             if len(plan.source.parts) > 1:
                 where = f"{PurePath(row.place).name} {where}"
@@ -574,7 +574,7 @@ def print_report(args: Namespace, plan: Plan, is_pruned: bool, undone: Collectio
             print(f"{word} {row.step.id if row.step else ''}{what}")
     _show_remarks(plan, (row for row, word in done if word in (DONE["create"], DONE["change"])))
     counted = _counted(word for _, word in done)
-    print(f"{plan.source.name}: {counted}; {'; '.join(plan.source.told)}")
+    print(f"{plan.source.name}: {counted}; {'; '.join(plan.source.assumptions)}")
 
 
 def _counted(words: Iterable[str]) -> str:

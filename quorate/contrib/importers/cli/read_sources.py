@@ -36,10 +36,11 @@ _SPOOL = re.compile(r"/(spool/cron|var/cron/tabs|var/at/tabs|etc/crontabs)/")
 
 
 class Read(NamedTuple):
-    """`told` says what was assumed. `may_be_empty`: a source without entries is not an error."""
+    """`assumptions` says what was assumed. `may_be_empty`: a source without entries is not an
+    error."""
 
     entries: Sequence[Entry]
-    told: str
+    assumptions: str
     may_be_empty: bool = False
 
 
@@ -252,11 +253,12 @@ class Part(NamedTuple):
 
 
 class Source(NamedTuple):
-    """The parts that are imported together under one name. `told` lists the assumptions made."""
+    """The parts that are imported together under one name. `assumptions` lists the assumptions
+    made."""
 
     name: str
     parts: Sequence[Part]
-    told: Sequence[str]
+    assumptions: Sequence[str]
 
 
 def sources(args: Namespace) -> list[Source]:
@@ -269,7 +271,7 @@ def sources(args: Namespace) -> list[Source]:
     if args.source is None:
         return found
     parts = [part for source in found for part in source.parts]
-    notes = dict.fromkeys(line for source in found for line in source.told)
+    notes = dict.fromkeys(line for source in found for line in source.assumptions)
     return [Source(args.source, parts, list(notes))]
 
 
@@ -307,7 +309,7 @@ def _joined(name: str, found: Sequence[tuple[str, Read]], notes: Sequence[str] =
             f"{name} has no schedules, so nothing was changed: is it the right source?"
         )
     parts = [Part(place, read.entries) for place, read in found]
-    return Source(name, parts, [*dict.fromkeys(read.told for _, read in found), *notes])
+    return Source(name, parts, [*dict.fromkeys(read.assumptions for _, read in found), *notes])
 
 
 def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
