@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from quorate.wire.parsing.env_value_cleanup import bare
 from quorate.wire.parsing.text_encodings import decode_secret
+from quorate.wire.parsing.url_credential_masking import HIDDEN, without_credentials
 
 from .addresses import (
     SettingsError,
@@ -28,7 +29,6 @@ from .addresses import (
     require_one_spelling,
 )
 from .file_env_and_flags import Layers, flag_of, secret_names, variable_of
-from .url_credential_masking import HIDDEN, without_credentials
 
 __all__ = [
     "HIDDEN",

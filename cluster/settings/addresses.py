@@ -4,7 +4,7 @@ import ipaddress
 import re
 from collections.abc import Iterable
 
-from .url_credential_masking import without_bare_credentials
+from quorate.wire.parsing.url_credential_masking import without_bare_credentials
 
 
 class SettingsError(ValueError):

@@ -24,9 +24,9 @@ from quorate.wire.parsing.durations import parse_duration
 from quorate.wire.parsing.env_value_cleanup import bare
 from quorate.wire.parsing.sizes import parse_size
 from quorate.wire.parsing.text_encodings import decode_text
+from quorate.wire.parsing.url_credential_masking import HIDDEN
 
 from .addresses import SettingsError
-from .url_credential_masking import HIDDEN
 
 ENVIRONMENT_PREFIX = "QUORATE_"
 CONFIG_VARIABLE = "QUORATE_CONFIG"

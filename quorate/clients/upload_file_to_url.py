@@ -15,7 +15,7 @@ import aiohttp
 from ..errors import QuorateError, Unavailable
 from ..utils.atomic_files import NewFile
 from ..wire.outgoing.fsspec_transfer import put_file
-from .texts.secret_masking import USER
+from ..wire.parsing.url_credential_masking import USER
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
 ADDRESS = re.compile(rf"(?<=://)(?:{USER})?([^\s?#'\"]*)[^\s'\"]*")

@@ -46,8 +46,8 @@ class NodeMailbox:
 
     def apply(self, step_move: StepMove) -> MoveAnswer:
         asked = Move(
-            str(self._job_id), 1, 1, step_move.kind, value=step_move.value, events=[*step_move.events],
-            wait=step_move.wait,
+            str(self._job_id), 1, 1, step_move.kind, value=step_move.value,
+            events=[*step_move.events], wait=step_move.wait,
         )  # fmt: skip
         with self._lock:
             state = self._node.state

@@ -236,11 +236,6 @@ def filled(tree: Any, values: Mapping[str, Any]) -> Any:
     return tree
 
 
-def read_back(tree: Any, made: Any) -> dict[str, Any]:
-    """Recovers the parameter values from `made`, a result of `filled`, as far as possible."""
-    return read_at(places(tree), made)
-
-
 def read_at(placed: Iterable[Place], made: Any) -> dict[str, Any]:
     """Reads the parameter values from `made` at the given placeholder positions."""
     found = {}

@@ -23,10 +23,10 @@ from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.alerts.channels import Channel
 from cluster.raft_state import RaftState
-from cluster.settings.url_credential_masking import HIDDEN
 from quorate.wire.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled, filled_url
+from quorate.wire.parsing.url_credential_masking import HIDDEN
 
 SECONDS = 20.0
 MAIL_SECONDS = 900.0  # The total timeout for a mail server that responds, but slowly.

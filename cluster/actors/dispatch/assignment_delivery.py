@@ -12,9 +12,10 @@ from cluster.actors.payloads.command_encryption import AWAITS_KEY
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.workers.registry import WorkerRegistry, cancelled_since, is_stopping
+from cluster.actors.workers.registry import WorkerRegistry, cancelled_since
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.ending.failed_attempts import is_stopping
 from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs, ids_of, rows_of
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState

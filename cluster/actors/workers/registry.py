@@ -625,11 +625,6 @@ def _send_wakeups(registry: WorkerRegistry, effects: Effects, index: int) -> Non
 # Finds the attempts that were asked to stop and have not ended yet.
 
 
-def is_stopping(job: Job) -> bool:
-    """Return whether a running job was asked to stop."""
-    return job.extra is not None and job.extra.stop_by_ms > 0
-
-
 def cancelled_since(state: State, assigned: Sequence[int]) -> list[Job]:
     """Return those of the newly assigned jobs that were cancelled before they were sent. They still
     hold their slots and limits."""

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 RESOURCE = "resource."  # prefix of the labels that announce resources
 PARTS = 1_000
-AMOUNT_MAX = limits.AMOUNT_MAX
 WANTS_MAX = limits.WANTS_MAX
 
 _AMOUNT = re.compile(r"(\d{1,9})(?:\.(\d{1,3}))?", re.ASCII)

@@ -10,7 +10,7 @@ import time
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-from ...clients.texts.secret_masking import without_user
+from ...wire.parsing.url_credential_masking import without_user
 from ..command_helpers import Shown, ask, done, item, plain, rows
 from ..options import Commands, UsageError, leaf, seconds, with_client
 

@@ -22,8 +22,9 @@ import aiohttp
 import msgspec
 
 from ...utils.atomic_files import NewFile
+from ...wire.parsing.url_credential_masking import without_user
 from ..connection.sync_async_bridge import on_loop
-from ..texts.secret_masking import masked, without_user
+from ..texts.secret_masking import masked
 from ..transport import CONNECT_TIMEOUT_SECONDS, Transport
 
 ASK_SECONDS = 10.0

@@ -15,28 +15,9 @@ from urllib.parse import quote, quote_plus
 
 import msgspec
 
-HIDDEN = "(hidden)"
+from ...wire.parsing.url_credential_masking import HIDDEN, without_credentials
 
-# `cluster.settings.url_credential_masking` has the same patterns and explains them.
-USER = r"(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@"
-_USER = re.compile(rf"(?<=://){USER}")
-_PARAMETER = re.compile(
-    r"([?&](?:[^\s=&]{0,40}(?:secret|passw|token|credential|signature|key)[^\s=&]{0,40}"
-    r"|auth|pwd|sig)=)[^\s&#'\"]+",
-    re.IGNORECASE,
-)
-
-
-def masked(text: str) -> str:
-    """Hides the user, the password and secret-looking query parameters of every URL in `text`."""
-    if "://" not in text:
-        return text
-    return _PARAMETER.sub(rf"\g<1>{HIDDEN}", _USER.sub(f"{HIDDEN}@", text))
-
-
-def without_user(url: str) -> str:
-    """Removes the user and password from a URL, so that URLs of the same node compare equal."""
-    return _USER.sub("", url)
+masked = without_credentials
 
 
 SECRETS_MAX = 1_000  # the oldest are forgotten

@@ -129,7 +129,6 @@ def listed(place: int, selected: Collection[int]) -> str:
 
 _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+")
 _HAS_STAR = re.compile(r"(?:^|,)\*(?:/0*1)?(?:,|$)")
-GO_BOUNDS = LIMITS  # of each field, starting with the second
 
 
 def go_timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dict[str, Any]:

@@ -245,7 +245,8 @@ def _is_past_deadline(job: Job, at_ms: int) -> bool:
     return job.extra is not None and 0 < job.extra.deadline_ms <= at_ms
 
 
-def _was_asked_to_stop(job: Job) -> bool:
+def is_stopping(job: Job) -> bool:
+    """Return whether a running job was asked to stop."""
     return job.extra is not None and job.extra.stop_by_ms > 0
 
 
@@ -320,7 +321,7 @@ def _end_without_failure(
     """End an attempt without a failure and requeue the job, unless it was asked to stop or is past
     its deadline. The deadline is compared with `latest_ms`, or else with `run_at_ms`."""
     state.leave_worker(job)
-    if _was_asked_to_stop(job):
+    if is_stopping(job):
         _end_as_asked(state, job, "", "", effects)
         return
     if _is_past_deadline(job, latest_ms or run_at_ms):

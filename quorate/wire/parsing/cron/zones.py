@@ -119,9 +119,6 @@ class Zone:
         assert offset is not None
         return offset.days * DAY_S + offset.seconds
 
-    def abbreviation(self, at_s: int) -> str:
-        return datetime.fromtimestamp(at_s, self.info).tzname() or ""
-
     def local_s(self, at_s: int) -> int:
         return at_s + self.offset_s(at_s)
 

@@ -11,7 +11,8 @@ HIDDEN = "(hidden)"
 # Matches up to the last @ before the path. If the text after the colon is not a port, it is a
 # password with unescaped / ? or #, and the match extends to the last @. The length is bounded
 # because any client can get a long line logged, and the search could block the loop for seconds.
-_USER = re.compile(r"(?<=://)(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@")
+USER = r"(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@"
+_USER = re.compile(rf"(?<=://){USER}")
 _PARAMETER = re.compile(
     r"([?&](?:[^\s=&]{0,40}(?:secret|passw|token|credential|signature|key)[^\s=&]{0,40}"
     r"|auth|pwd|sig)=)[^\s&#'\"]+",
@@ -32,3 +33,8 @@ def without_bare_credentials(text: str) -> str:
     """Mask like `without_credentials`, and also mask `user:password@host` without a scheme. Use
     this only for operator input, because in other text that pattern may mean something else."""
     return _BARE_USER.sub(f"{HIDDEN}@", without_credentials(text))
+
+
+def without_user(url: str) -> str:
+    """Remove the user and password from a URL, so that URLs of the same node compare equal."""
+    return _USER.sub("", url)
