@@ -21,8 +21,7 @@ from typing import BinaryIO
 import msgspec
 
 from cluster.history import History, step_journals
-from cluster.history.effects_to_rows import rows_of_entry
-from cluster.history.job_rows_to_records import FinishedBatch, finished_of
+from cluster.history.job_rows_to_records import FinishedBatch, finished_of, rows_of_entry
 from cluster.history.record_types import FinishedJob, HistoryError
 from cluster.history.sqlite_store import Store
 from cluster.history.step_journals import StoredSteps

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from cluster.history.chunks.chunk_codec import Values
 from cluster.history.chunks.column_encodings import Blobs, Repeated
 from cluster.history.record_types import FinishedJob, PastAttempt
-from cluster.machine.effects import Ended, EndedRun, Finished
+from cluster.machine.effects import Effects, Ended, EndedRun, Finished
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.commands import Needs
@@ -430,3 +430,44 @@ def _past(extra: JobExtra) -> tuple[PastAttempt, ...]:
         )
         for each in extra.attempts or ()
     )  # fmt: skip
+
+
+# -- effects to rows -------------------------------------------------------------------------------
+# Turns the effects of one log entry into rows of the history.
+#
+# Readers take the row with the highest log index as a job's outcome, and totals count every row. A
+# job can end more than once in one entry: it fails, is retried and is cancelled, say. Then only its
+# last end gets the entry's index. The earlier ends get the index before it, so they are counted but
+# never read, exactly as if each command had had an entry of its own.
+
+EntryRows = tuple[int, Sequence[Finished]]  # a log index and its rows
+
+
+def rows_of_entry(effects: Effects, index: int) -> list[EntryRows]:
+    """Returns the rows that entry `index` adds, as non-empty lists with earlier outcomes first."""
+    if not (effects.has_replays or effects.jobs_undone or effects.jobs_dead_again):
+        return [(index, effects.jobs_finished)] if effects.jobs_finished else []
+    rows = Ended()
+    rows.add_all(effects.jobs_undone)
+    rows.add_all(effects.jobs_finished)
+    rows.add_all([failure for _, failure in effects.jobs_dead_again])
+    if len({*rows.job_ids()}) == len(rows):  # the usual case, in which lazy rows stay lazy
+        return [(index, rows)] if rows else []
+    last: dict[int, Finished] = {}
+    earlier: list[Finished] = []
+    for end in _in_order(effects):
+        if (superseded := last.get(end.job.id)) is not None:
+            earlier.append(superseded)
+        last[end.job.id] = end
+    return [(index - 1, earlier), (index, [*last.values()])]
+
+
+def _in_order(effects: Effects) -> list[Finished]:
+    """Returns all outcomes, ordered so that each job's final outcome comes last. Undone outcomes
+    can come first: a job that does not finish again after an undo is live, and live jobs are not
+    read from the history."""
+    finished, ends, start = [*effects.jobs_finished], [*effects.jobs_undone], 0
+    for position, failure in effects.jobs_dead_again:
+        ends += [*finished[start:position], failure]
+        start = position
+    return ends + finished[start:]

@@ -35,8 +35,13 @@ import msgspec
 from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals
 from cluster.history.chunks import inverted_index, metadata_search_index, search_skip_hashes
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.chunks.inserts import BAND_BITS, OTHER_STATUS_BIT, STATUS_BITS, Inserts
-from cluster.history.chunks.written_chunk_cache import RecentChunks
+from cluster.history.chunks.inserts import (
+    BAND_BITS,
+    OTHER_STATUS_BIT,
+    STATUS_BITS,
+    Inserts,
+    RecentChunks,
+)
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.record_types import (
     FinishedJob,

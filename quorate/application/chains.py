@@ -14,8 +14,8 @@ from ..clients.resources.workflows import Run, Workflows, WorkflowView
 from ..clients.sync import SyncRun
 from ..errors import TaskDefinitionError
 from .computed_keys import require_fixed
+from .option_validation import require_no_outbox
 from .tasks import Task
-from .unsupported_workflow_options import require_no_outbox
 
 if TYPE_CHECKING:
     from .app import Scheduler

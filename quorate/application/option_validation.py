@@ -34,6 +34,7 @@ from .function_signatures import BATCH_RULE, is_context, parameters_of
 if TYPE_CHECKING:
     from ..clients.resources.schedules import ScheduleSpec
 
+
 logger = logging.getLogger("quorate")
 
 SUCCESSORS = ("on_success", "on_failure")
@@ -228,3 +229,17 @@ def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
         raise PayloadInvalid(message) from None
     except TaskDefinitionError:
         return  # The annotations have forward references. Workers check them later.
+
+
+# -- unsupported workflow options ------------------------------------------------------------------
+# Rejects options that single jobs support and workflows do not.
+
+
+def require_no_outbox(outbox: object) -> None:
+    """Raises TypeError if an outbox was given."""
+    if outbox is not None:
+        raise TypeError(
+            "a workflow cannot commit with a transaction, but a job that starts it can: "
+            "write a task that submits the workflow with a key, and submit that task "
+            "with outbox="
+        )

@@ -38,9 +38,8 @@ from ..utils.lazy_annotations import header_of
 from ..wire.parsing.job_fields import TaskOptions
 from .compensation import Undoable
 from .computed_keys import require_fixed
-from .option_validation import check_schedule, check_task, with_sample_time
+from .option_validation import check_schedule, check_task, require_no_outbox, with_sample_time
 from .payload_binding import is_ended_job
-from .unsupported_workflow_options import require_no_outbox
 
 if TYPE_CHECKING:
     from ..clients.client import Client

@@ -16,8 +16,7 @@ from machine_values import NUMBER_MAX, Move
 from msgspec.structs import astuple, replace
 
 from cluster.history import hourly_and_daily_totals
-from cluster.history.effects_to_rows import EntryRows, rows_of_entry
-from cluster.history.job_rows_to_records import FinishedBatch
+from cluster.history.job_rows_to_records import EntryRows, FinishedBatch, rows_of_entry
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine import commands as c

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from cluster.history import History, HistoryError, PastEvent
-from cluster.history.effects_to_rows import rows_of_entry
+from cluster.history.job_rows_to_records import rows_of_entry
 from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
 from cluster.machine.cells import own_cell
