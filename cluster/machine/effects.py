@@ -151,7 +151,7 @@ class Effects(Struct, gc=False):
     limits_changed: list[Limit]
     others_ended: list[int]  # ids of finished workflows, lock waits, replies and published state
     places_freed: list[KeyUsage | Subject]  # key values and limits that have capacity again
-    functions_told: list[tuple[int, int, int]]  # (worker id, job id, attempt) whose wait ended
+    functions_woken: list[tuple[int, int, int]]  # (worker id, job id, attempt) whose wait ended
     functions_ended: list[tuple[Job, Function]]  # the step journals of finished jobs
     jobs_undone: list[Finished]  # restored by undo: their earlier ending, marked UNDONE
     jobs_returning: frozenset[int] = frozenset()  # ready jobs that regain their queue position

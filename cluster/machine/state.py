@@ -57,7 +57,7 @@ class State:
         self.next_worker_id = FIRST_ID
         self.next_schedule_id = FIRST_ID
         self.due_schedules: dict[str, None] = {}  # their timer fired, they are not launched yet
-        self.awaits_life = False  # restored, and waiting for its first leader: see `incarnation`
+        self.awaits_life = False  # restored, and waiting for its first leader
         self.counts_from = 0  # versions continue after this number
         self.attempts_from = 0  # attempts of jobs with ids below `first_own_id` continue after it
         self.tokens_from = 0  # lower lock tokens were issued before the last restore

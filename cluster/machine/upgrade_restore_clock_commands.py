@@ -74,7 +74,7 @@ RESOURCE_TYPE = ResourceType(
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},
     reducers=(
         "ids_after_restore",
-        "time.set_back_reducer",
+        "time.state_timestamp_correction",
         "feature_level_upgrade",
     ),
     audit_view=_audit_view,

@@ -12,8 +12,8 @@ from cluster.machine.command_results import Numbered, Undone
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+from cluster.machine.undo.job_restoration import can_foresee, predict_unrestorable
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.undo.unrestorable_reasons import can_foresee, foreseen
 
 
 def tell(state: State, *commands: c.Command, later_ms: int = 1) -> list[Any]:
@@ -41,7 +41,7 @@ def undo_all(state: State, undo_id: int, *completed: int) -> dict[int, int]:
     """By job: 0, or why not."""
     codes: dict[int, int] = {}
     pages = state.tables.undo_log.open_pages(undo_id)
-    warned = {i for page in pages if can_foresee(pages) for i in foreseen(state, page)}
+    warned = {i for page in pages if can_foresee(pages) for i in predict_unrestorable(state, page)}
     for _ in range(2):  # some wait for others
         pages = state.tables.undo_log.open_pages(undo_id)
         for page in pages:

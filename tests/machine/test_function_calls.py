@@ -137,7 +137,7 @@ def test_a_call_is_one_job_as_urgent_as_its_caller_and_wakes_it(cluster: Cluster
     assert [job.id for job in jobs.values()] == [1, 2, 3], "repeated requests add none"
     assert jobs[2].kind.spec.priority == CALLER.priority
     cluster.start(2, 3)
-    assert cluster.complete(3).functions_told == [(1, 1, 1)]
+    assert cluster.complete(3).functions_woken == [(1, 1, 1)]
     cluster.tell(AdvanceFunctions(1, [Leave(1, 1, 3, 1, 1 << 40)]))
     assert jobs[1].state == lifecycle.RETRYING
     cluster.tell(c.ChangeJob(1, c.JobChanges(priority=1)))

@@ -19,7 +19,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
-from cluster.machine.time.schedule_set_back import split_off_early_runs
+from cluster.machine.time.state_timestamp_correction import split_off_early_runs
 from cluster.schedule_timing_types import Missed, Plan, Trigger
 
 numbers = st.integers(0, NUMBER_MAX)

@@ -21,7 +21,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.undo.unrestorable_reasons import foreseen
+from cluster.machine.undo.job_restoration import predict_unrestorable
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.table import RUNNING, Workflow
 
@@ -164,7 +164,7 @@ def test_a_call_stays_away_as_its_function_has_heard_of_its_end() -> None:
     undo_id = opened(state)
     tell(state, c.CancelJobs([call], "oops", undo_id))
     (page,) = state.tables.undo_log.open_pages(undo_id)
-    assert foreseen(state, page) == undo_all(state, undo_id) == {call: Rejected.CALLED}
+    assert predict_unrestorable(state, page) == undo_all(state, undo_id) == {call: Rejected.CALLED}
     assert names(state) == ["ship"]
 
 

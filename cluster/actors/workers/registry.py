@@ -607,13 +607,13 @@ def send_wakeups_to_workers(raft: RaftState, registry: WorkerRegistry) -> Worker
     """Start notifying workers when a wait of one of their durable functions has ended, and
     return `registry`. Only the leader has sessions. A worker that misses a wake-up finds out by
     polling."""
-    raft.on_effects(partial(_send_wakeups, registry), "functions_told")
+    raft.on_effects(partial(_send_wakeups, registry), "functions_woken")
     return registry
 
 
 def _send_wakeups(registry: WorkerRegistry, effects: Effects, index: int) -> None:
     by_worker: dict[int, list[tuple[int, int]]] = {}
-    for worker_id, job_id, attempt in effects.functions_told:
+    for worker_id, job_id, attempt in effects.functions_woken:
         by_worker.setdefault(worker_id, []).append((job_id, attempt))
     for worker_id, attempts in by_worker.items():
         session = registry.sessions.get(worker_id)

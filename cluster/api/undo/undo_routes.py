@@ -31,8 +31,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.operations import restore_cost
 from cluster.machine.undo.before_image import BeforeImage, ids_in
 from cluster.machine.undo.deleted_schedules import schedule_of
+from cluster.machine.undo.job_restoration import can_foresee, predict_unrestorable
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
-from cluster.machine.undo.unrestorable_reasons import can_foresee, foreseen
 from quorate.wire.base import Items
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.undo import TakeBackAnswer, TakeBackRequest, UndoableView, UndoId
@@ -41,7 +41,7 @@ JOBS_AT_ONCE = 10_000
 PART_JOBS = 500
 NAMED_MAX = 1_000
 LISTED_MAX = 500
-FORESEEN_MAX = 2_000
+PREDICTED_MAX = 2_000
 
 LEFT: dict[int, tuple[str, str]] = {
     Rejected.NOT_READY: ("has_begun", "the job has started or finished since"),
@@ -139,17 +139,17 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
 
 async def _dry_run(services: Services, entry: UndoEntry, pages: list[UndoPage]) -> TakeBackAnswer:
     """Predicts the result for a dry run. Checking a job costs half as much as undoing it, so only
-    the first FORESEEN_MAX jobs are checked."""
+    the first PREDICTED_MAX jobs are checked."""
     count, named = sum(page.jobs for page in pages if page.kind != "followed"), dict[int, int]()
     scanned = 0
     for page in pages if can_foresee(pages) else ():
         scanned += page.jobs
-        if scanned > FORESEEN_MAX:
+        if scanned > PREDICTED_MAX:
             break
         await asyncio.sleep(0)
         await services.raft.between_entries()
         if _is_there(services, page):
-            codes = foreseen(services.raft.state, page)
+            codes = predict_unrestorable(services.raft.state, page)
             count -= len(codes) if page.kind != "followed" else 0
             named |= codes
     return TakeBackAnswer(count, entry.lost, _items(services, named))

@@ -289,10 +289,12 @@ class Uncertainties:
             }
             for queue, task, due_ms in _due(forecast_input, unknown):
                 self._add(queue, NO_RUN_TIME.format(task=task), due_ms)
-        self._runs = forecast_input.few
+        self._runs = forecast_input.small_samples
         self._small_sample_ms: dict[str, dict[str, float]] = {}
         for queue, task, due_ms in (
-            _due(forecast_input, forecast_input.few) if forecast_input.few else ()
+            _due(forecast_input, forecast_input.small_samples)
+            if forecast_input.small_samples
+            else ()
         ):
             firsts = self._small_sample_ms.setdefault(queue, {})
             firsts[task] = min(due_ms, firsts.get(task, due_ms))

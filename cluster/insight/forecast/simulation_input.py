@@ -76,7 +76,7 @@ class ForecastInput(Struct):
     * `unknown`: tasks without a known run time, by queue.
     * `steady`: queues with continuous arrivals but too little history to predict them.
     * `doubts_ms`: the time from which a pool's size is unknown.
-    * `few`: the number of known runs for lanes that have too few.
+    * `small_samples`: the number of known runs for lanes that have too few.
     * `waiting`: the number of due jobs by queue.
     """
 
@@ -89,7 +89,7 @@ class ForecastInput(Struct):
     is_cut: bool
     steady: set[str]
     doubts_ms: dict[int, float]
-    few: dict[tuple[str, str], int]
+    small_samples: dict[tuple[str, str], int]
     waiting: Counter[str]
 
 

@@ -13,8 +13,13 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.insight.scaling.run_time_estimates import Read, RunTimes
-from cluster.insight.scaling.slot_demand import SlotDemand, expect, needs
-from cluster.insight.scaling.waiting_job_counts import DemandGroup, waiting
+from cluster.insight.scaling.slot_demand import (
+    DemandGroup,
+    SlotDemand,
+    count_waiting,
+    expect,
+    needs,
+)
 from cluster.insight.scaling.worker_pools import LabelledPools, SameCode, build_pools
 from cluster.machine.time.soon_due_estimate import Kind, coming
 from cluster.machine.workers.job_requirements import RESOURCE
@@ -161,7 +166,7 @@ class Scaling:
 
     async def _find(self, slices: Slices, target_s: float, expected: Expected) -> Needs:
         state, now_ms = self._raft.state, self._raft.now_ms
-        groups = await slices.run(waiting(self._ready, state))
+        groups = await slices.run(count_waiting(self._ready, state))
         soon = await slices.run(coming(state, now_ms + MAX_MS))
         groups += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
         there = await slices.run(build_pools(state, _asked(group.kind for group in groups), now_ms))

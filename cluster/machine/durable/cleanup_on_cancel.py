@@ -45,7 +45,7 @@ def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> boo
         return True
     table.add(row, row.new_cancellation(reason, state.now_ms, job.attempt))
     if job.state == lifecycle.RUNNING:
-        effects.functions_told.append((job.worker_id, job.id, job.attempt))
+        effects.functions_woken.append((job.worker_id, job.id, job.attempt))
     elif job.state == lifecycle.RETRYING:
         due_now(state, job, effects)
     return True

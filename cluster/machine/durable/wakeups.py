@@ -46,7 +46,7 @@ def end_wait(
     if job is None:
         return
     if job.state == lifecycle.RUNNING:
-        effects.functions_told.append((job.worker_id, job.id, job.attempt))
+        effects.functions_woken.append((job.worker_id, job.id, job.attempt))
     elif job.state == lifecycle.RETRYING and table.is_away(job.id, job.attempt):
         due_now(state, job, effects)
 

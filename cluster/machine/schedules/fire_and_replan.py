@@ -25,7 +25,10 @@ from cluster.machine.schedules.overlap import IMPATIENT, add_late, offer_planned
 from cluster.machine.schedules.recent_history import record, record_missed
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.machine.time.schedule_set_back import forget_old_early_runs, split_off_early_runs
+from cluster.machine.time.state_timestamp_correction import (
+    forget_old_early_runs,
+    split_off_early_runs,
+)
 
 RAN_AHEAD = "ran_ahead"
 

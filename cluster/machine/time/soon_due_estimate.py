@@ -14,7 +14,7 @@ from cluster.machine.workers.job_requirements import Wants
 if TYPE_CHECKING:
     from cluster.machine.state import State
 
-PORTION = 500  # timers between yields
+TIMERS_PER_YIELD = 500  # timers between yields
 SCANNED_MAX = 10  # members of a timer to inspect for one that still waits
 SPAN_MS = 5_000  # the width of the time buckets in which jobs are counted
 
@@ -41,7 +41,7 @@ def coming(state: State, until_ms: int) -> Steps[DueCounts]:
     found = DueCounts()
     for timers in state.timers.wheel.near(until_ms):
         for count, timer in enumerate(timers, 1):
-            if not count % PORTION:
+            if not count % TIMERS_PER_YIELD:
                 yield
             group = timer.payload
             if timer.due_ms <= until_ms and isinstance(group, TimerGroup):

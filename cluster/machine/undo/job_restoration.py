@@ -5,8 +5,8 @@ A restored job counts as submitted again in the totals, as a clone would.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,32 +20,38 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.ending.outcome_json_for_dependents import status_in
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, release_unique
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    can_hold_again,
+    hold_unique,
+    live_before,
+    release_unique,
+)
+from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, revived
+from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.per_job_cost_totals import with_spent
 from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.time.correct_one_timestamp import is_named, unnamed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
-from cluster.machine.undo.before_image import SKIPPED, BeforeImage, due_again_ms
+from cluster.machine.undo.before_image import SKIPPED, BeforeImage, due_again_ms, mark
 from cluster.machine.undo.deleted_schedules import return_schedule
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
-from cluster.machine.undo.unrestorable_reasons import (
-    NOT_YET,
-    SideData,
-    why_not_restorable,
-    why_replay_not_revertible,
-)
-from cluster.machine.undo.workflow_reattachment import have_begun, reattach_dead_letter, rejoin
+from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.which_failures_are_handled import would_begin_without
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.durable.child_call_table import Caller
     from cluster.machine.durable.step_journal import Function
     from cluster.machine.effects import Effects
+    from cluster.machine.jobs.checkpoints import Checkpoint
     from cluster.machine.jobs.dead_letters import DeadJob
-    from cluster.machine.jobs.links.tables import Dependents
+    from cluster.machine.jobs.links.tables import Callbacks, Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job, JobExtra
     from cluster.machine.undo.log import UndoPage
+
 
 AT_ONCE = 100  # jobs handled before yielding to the event loop
 RETURN = lifecycle.transitions("undo")
@@ -304,7 +310,7 @@ def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None
         left = known.left if known is not None else 0
         tables.callbacks.put(replace(row, left=left + 1))
     if job_id in before_image.steps:
-        needless, begun = rejoin(state, job_id, *before_image.steps[job_id])
+        needless, begun = rejoin_workflow(state, job_id, *before_image.steps[job_id])
         side_data.needless.extend(needless)
         side_data.begun.extend(begun)
 
@@ -382,3 +388,273 @@ _RESTORERS: dict[str, Callable[[State, DeadJob, SideData, Effects], Rejected | N
     "purged": _restore_purged,
     "replayed": _revert_replay,
 }
+
+
+# -- unrestorable reasons --------------------------------------------------------------------------
+# Decides why an undo cannot restore a job. Nothing here changes the state.
+
+# Temporary rejections: a later attempt may restore the job.
+NOT_YET = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
+
+
+class SideData(NamedTuple):
+    """The working data for undoing one page: its side-table data, indexed by job id."""
+
+    before_image: BeforeImage
+    completed: frozenset[int]
+    called: frozenset[int]
+    since_ms: int | None  # when the cancellation began, if a cancellation is being undone
+    waits: dict[int, Dependents]
+    callbacks: dict[int, Callbacks]
+    checkpoints: dict[int, Checkpoint]
+    functions: dict[int, Function]
+    callers: dict[int, Caller]
+    needless: list[int]  # follow-up jobs to cancel, because their cause is being undone
+    begun: list[int]  # follow-up jobs that have already started
+    cancelled: set[int]  # replayed jobs that another undo brings back
+
+    @classmethod
+    def of(
+        cls, state: State, page: UndoPage, before_image: BeforeImage, completed: list[int]
+    ) -> SideData:
+        is_cancellation = page.kind == "cancelled" and state.level >= BILLS
+        since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_cancellation else None
+        waits = {
+            i: row for row in before_image.waits for i in range(row.first, row.first + row.count)
+        }
+        callbacks = {
+            i: r for r in before_image.callbacks for i in range(r.first, r.first + r.count)
+        }
+        return cls(
+            before_image, frozenset(completed), frozenset(before_image.called), since_ms, waits,
+            callbacks,
+            {each.job_id: each for each in before_image.checkpoints},
+            {each.job_id: each for each in before_image.functions},
+            {each.job_id: each for each in before_image.callers}, [], [], set(),
+        )  # fmt: skip
+
+    def wait_of(self, state: State, job: Job) -> Dependents | None:
+        """Return the dependency row of a cancelled job that was waiting for other jobs."""
+        if job.run_at_ms != lifecycle.FOR_JOBS_MS:
+            return None
+        return state.tables.dependents.of(job.id) or self.waits.get(job.id)
+
+
+def can_foresee(pages: Sequence[UndoPage]) -> bool:
+    """Return whether a dry run is reliable. It is not if follow-up jobs were cancelled too, because
+    they look as if they had started."""
+    return not any(page.kind == "cancelled" and page.first > page.undo_id for page in pages)
+
+
+def predict_unrestorable(state: State, page: UndoPage) -> dict[int, int]:
+    """Predict the jobs of a page that an undo cannot restore, with their rejection codes."""
+    if page.kind == "followed":
+        return dict.fromkeys(have_begun(state, page.named()), int(Rejected.NOT_READY))
+    if page.kind not in ("cancelled", "replayed"):
+        return {}
+    before_image, why = (
+        page.before_image(),
+        why_not_restorable if page.kind == "cancelled" else why_replay_not_revertible,
+    )
+    side_data = SideData.of(state, page, before_image, [])
+    codes = {each.job.id: why(state, each, side_data) for each in before_image.jobs()}
+    return {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
+
+
+def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Rejected | None:
+    """Return why a cancelled job cannot be restored, or None."""
+    job, extra, tables = letter.job, letter.job.extra, state.tables
+    if job.id in tables.jobs or job.id in tables.dead:
+        return Rejected.STALE_VERSION
+    if job.id in side_data.called:  # Its caller no longer waits, and may be compensating.
+        return Rejected.CALLED
+    wait = side_data.wait_of(state, job)
+    if job.id in tables.stopping.by_job:
+        return Rejected.IN_USE
+    if not _can_rejoin(state, job.id, side_data):
+        return Rejected.UNDONE
+    if extra is not None:
+        expires_ms = extra.expires_at_ms
+        if (
+            job.state != lifecycle.RUNNING
+            and is_named(expires_ms)
+            and 0 < expires_ms <= state.now_ms
+        ):
+            return Rejected.ENDED
+        if extra.unique_key and not _is_key_free(state, extra, job.id, wait):
+            return Rejected.CONFLICT
+    if wait is not None and tables.dependents.of(job.id) is None and not wait.in_order:
+        over = [each for each in wait.open if each not in tables.jobs]
+        if any(each not in side_data.completed for each in over):
+            return Rejected.JOB_OVER
+    return None
+
+
+def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | None) -> bool:
+    """Return whether the job can take its unique key again. The key may also be held by the job's
+    predecessor, to which it had returned."""
+    if can_hold_again(state, extra, job_id):
+        return True
+    holder = state.tables.uniques[extra.unique_key].job_id
+    if wait is not None and wait.in_order and holder in wait.open:
+        return True
+    return holder == live_before(state, extra.unique_key, job_id)
+
+
+def _can_rejoin(state: State, job_id: int, side_data: SideData) -> bool:
+    """Return whether the job's workflow or durable function can continue if the job is restored."""
+    if job_id in side_data.callers:
+        undos = state.tables.undo_log.undos_of(job_id)
+        if not undos or _is_begun(state, undos, side_data):
+            return False
+    if job_id not in side_data.before_image.steps:
+        return True
+    flow_id, place = side_data.before_image.steps[job_id]
+    if can_rejoin(state, job_id, flow_id, place):
+        return True
+    flow = state.tables.workflows.by_id.get(flow_id)
+    if flow is not None and flow.undoes and place >= 0:
+        _is_begun(state, undos_of(flow), side_data)
+    return False
+
+
+def _is_begun(state: State, undos: Sequence[int], side_data: SideData) -> bool:
+    """Return whether any of these compensation jobs has started. Those that have are added to
+    `side_data.begun`."""
+    begun = have_begun(state, undos)
+    side_data.begun.extend(begun)
+    return bool(begun)
+
+
+def why_replay_not_revertible(
+    state: State, letter: DeadJob, side_data: SideData
+) -> Rejected | None:
+    """Return why a replayed job cannot become a dead letter again, or None."""
+    job_id, tables = letter.job.id, state.tables
+    job = tables.jobs.row(job_id)
+    if job_id in side_data.cancelled:
+        return Rejected.FINISHED
+    if job is None or job.state not in PENDING or job.attempt != letter.job.attempt:
+        return Rejected.NOT_READY
+    if mark(job) != side_data.before_image.marks.get(job_id):
+        return Rejected.STALE_VERSION
+    if any(watcher.kind not in (CALLBACKS, MAILBOXES) for watcher in tables.watched.of(job_id)):
+        return Rejected.UNDONE
+    return None
+
+
+# -- workflow reattachment -------------------------------------------------------------------------
+# Reattaches a restored job to its workflow.
+#
+# Steps and compensation jobs that the job's end had triggered are withdrawn if they have not
+# started. If compensation has started, the job is not restored: a refunded order must not be
+# shipped.
+
+
+def have_begun(state: State, job_ids: Iterable[int]) -> list[int]:
+    """Return those of these jobs that have started at least once or have ended."""
+    rows = ((job_id, state.tables.jobs.get(job_id)) for job_id in job_ids)
+    return [i for i, job in rows if job is None or job.attempt or job.state not in PENDING]
+
+
+def can_rejoin(state: State, job_id: int, flow_id: int, place: int) -> bool:
+    """Return whether the workflow can take this job back as a step, or as a step's undo (`place` <
+    0)."""
+    flow = state.tables.workflows.by_id.get(flow_id)
+    if flow is None:
+        return False
+    if not _belongs_to_step(flow, job_id, place):
+        return False
+    if place < 0:
+        return flow.steps[~place].undo != WAITING
+    return flow.cancelled is None and not (flow.undoes and have_begun(state, undos_of(flow)))
+
+
+def _belongs_to_step(flow: Workflow, job_id: int, place: int) -> bool:
+    """Return whether the job still belongs to the step, which may have been restarted since."""
+    step, is_group = flow.steps[max(place, ~place)], flow.plans[max(place, ~place)].is_group
+    if place < 0:
+        return job_id in step.undo_bad if is_group else step.undo_id == job_id
+    return job_id in step.bad if is_group else step.job_id == job_id
+
+
+def reattach_dead_letter(state: State, job_id: int, flow_id: int, place: int) -> bool:
+    """Reattach a purged dead letter to its workflow. Return False if that is not possible."""
+    flow = state.tables.workflows.by_id.get(flow_id)
+    if flow is None:
+        return False
+    if place < 0 and flow.plans[~place].is_group:
+        flow.steps[~place].undo_bad[job_id] = b""
+    if not _belongs_to_step(flow, job_id, place):
+        return False
+    if place >= 0 and flow.plans[place].is_group:
+        flow.steps[place].bad[job_id] = b""  # The dead letter holds the payload.
+        state.tables.workflows.weigh(flow)
+    state.tables.watched.add(job_id, Watcher(WORKFLOWS, flow_id, place))
+    return True
+
+
+def undos_of(flow: Workflow) -> list[int]:
+    """Return the ids of the compensation jobs that the workflow has created so far."""
+    found = list[int]()
+    for step in flow.steps:
+        found += [step.undo_id] if step.undo_id else []
+        found += step.undo_bad
+        found += [
+            i for first, (count, _) in step.undo_runs.items() for i in range(first, first + count)
+        ]
+    return found
+
+
+def rejoin_workflow(
+    state: State, job_id: int, flow_id: int, place: int
+) -> tuple[list[int], list[int]]:
+    """Reattach a restored job to its workflow. Return the jobs to cancel, which the workflow no
+    longer watches, and the dependent jobs that have already started."""
+    flow, watched = state.tables.workflows.by_id[flow_id], state.tables.watched
+    needless, begun = list[int](), list[int]()
+    if place >= 0:
+        if flow.undoes:
+            needless += _abort_compensation(state, flow)
+        for later in state.tables.workflows.graphs[flow.id].followers[place]:
+            if flow.steps[later].state == RUNNING and not would_begin_without(
+                flow, later, (place,)
+            ):
+                _withdraw(state, flow, later, needless, begun)
+        if flow.plans[place].is_group:
+            flow.steps[place].bad[job_id] = b""  # The job holds the payload.
+            state.tables.workflows.weigh(flow)
+    watched.add(job_id, Watcher(WORKFLOWS, flow_id, place))
+    revived(state, job_id)
+    return needless, begun
+
+
+def _withdraw(
+    state: State, flow: Workflow, place: int, needless: list[int], begun: list[int]
+) -> None:
+    """Reset a step that started only because of the end that is being undone. If its job has
+    already started, add the job to `begun` instead."""
+    step = flow.steps[place]
+    if not step.job_id or have_begun(state, (step.job_id,)):
+        begun += [step.job_id] if step.job_id else step.runs
+        return
+    state.tables.watched.drop(step.job_id, Watcher(WORKFLOWS, flow.id, place))
+    needless.append(step.job_id)
+    flow.steps[place], flow.unjudged = Step(), True
+
+
+def _abort_compensation(state: State, flow: Workflow) -> list[int]:
+    """Abort a workflow's compensation, and return the compensation jobs to cancel."""
+    watched, needless = state.tables.watched, undos_of(flow)
+    for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
+        if step.undo_id:
+            watched.drop(step.undo_id, Watcher(WORKFLOWS, flow.id, ~place))
+        for first, (count, _) in step.undo_runs.items():
+            watched.drop_run(first)
+            assert plan.undo is not None
+            before = len(plan.undo.opening) + len(b'"job":')
+            ids = range(first + count - 1, first - 1, -1)  # the latest was to be undone first
+            step.done += [state.tables.jobs[i].payload[before:-1] for i in ids]
+        step.undo, step.undo_id, step.undo_open, step.undo_runs = WAITING, 0, 0, {}
+    flow.undoes = False
+    return needless

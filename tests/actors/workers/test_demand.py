@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from bench.micro.leader import Leader
-from cluster.insight.scaling.waiting_job_counts import waiting
+from cluster.insight.scaling.slot_demand import count_waiting
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.shared_value_types import JobSpec
@@ -19,5 +19,5 @@ async def test_others_may_run_after_each_look_at_the_keys_of_a_lane() -> None:
         group = JobGroup(JobSpec(f"call{task}", "calls"), [b"1"] * 100)
         leader.proposer.propose_together([(SubmitJobs([group]), None), (keyed, None)])
     await leader.proposer.propose(SubmitJobs([]))
-    assert len([*waiting(leader.ready, leader.raft.state)]) >= tasks
+    assert len([*count_waiting(leader.ready, leader.raft.state)]) >= tasks
     await asyncio.gather(*leader.duties.stop(), return_exceptions=True)

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from cluster.machine.shared_value_types import JobSpec
     from cluster.machine.state import State
     from cluster.machine.tables import Tables
-    from cluster.machine.undo.unrestorable_reasons import SideData
+    from cluster.machine.undo.job_restoration import SideData
 
 BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
 COMPLETE = lifecycle.transitions("complete")
