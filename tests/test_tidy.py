@@ -77,6 +77,7 @@ def test_the_product_imports_no_module_by_an_old_name() -> None:
 
 # Patterns of what only the job storage may do, each with an example.
 STORAGE_ONLY = {
+    "TakenJobs": "isinstance(jobs, TakenJobs)",
     r"jobs\.(rows\b(?!\()|apart|blocks|block_of|in_blocks|home_of)": "tables.jobs.apart",
     r"\.(block|slices)\b": "entry.block",
     r"isinstance\(\s*.*,.*\bJob\b": "isinstance(entry, Job)",
@@ -101,10 +102,6 @@ def test_only_the_job_storage_knows_the_form_of_a_job(pattern: str) -> None:
     """The contracts for the storage see modules, but not names, attributes or type tests."""
     assert re.search(pattern, STORAGE_ONLY[pattern])
     assert outside_the_job_storage(pattern) == []
-
-
-def test_only_the_delivery_knows_the_form_of_taken_jobs() -> None:
-    assert outside_the_job_storage("TakenJobs") == ["cluster.actors.dispatch.assignment_delivery"]
 
 
 def test_the_root_script_imports_neither_raft_nor_pickle() -> None:

@@ -16,7 +16,7 @@ from cluster.actors.workers.registry import WorkerRegistry, cancelled_since
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import is_stopping
-from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs, ids_of, rows_of
+from cluster.machine.jobs.storage.waiting_job_ranges import id_ranges, ids_of, rows_of
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
 
@@ -51,7 +51,7 @@ class Delivery:
         A job may have been cancelled since. Jobs that cannot be sent, or were already asked to
         stop, are released.
         """
-        if isinstance(jobs, TakenJobs) and self.pass_on(session, jobs.runs, reserved):
+        if (runs := id_ranges(jobs)) and self.pass_on(session, runs, reserved):
             return
         held = self._held(session, rows_of(jobs, self._raft.state))
         if len(held) < len(jobs) and (changed := self._changed(session, jobs)):

@@ -272,6 +272,11 @@ def ids_of(jobs: Sequence[Job]) -> list[int]:
     return jobs.ids() if isinstance(jobs, TakenJobs) else [job.id for job in jobs]
 
 
+def id_ranges(jobs: Sequence[Job]) -> list[range]:
+    """Return the ids of taken jobs for `JobTable.started_together`, or [] if that cannot apply."""
+    return jobs.runs if isinstance(jobs, TakenJobs) else []
+
+
 def with_extra(jobs: Sequence[Job]) -> list[Job]:
     """Return the taken jobs that have an `extra`, without creating rows for the others."""
     return [] if isinstance(jobs, TakenJobs) else [job for job in jobs if job.extra is not None]
