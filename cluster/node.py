@@ -44,7 +44,6 @@ from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.actors.traces import exporters
 from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
@@ -177,7 +176,7 @@ class Node:
         ask_history = PeerHistoryClient.of(self.raft, clock, settings)
         self.fetcher = Fetcher(self.raft, self.history, ask_history, secret, pace)
         self.metrics.add_gauges(self.fetcher.gauges)
-        watches: list[Actor] = [self.clocks, self.fetcher, *exporters(self.raft, settings)]
+        watches: list[Actor] = [self.clocks, self.fetcher, *_trace_exporters(self.raft, settings)]
         backup_scheduler = backup_scheduler_of(self.raft, source, settings, clock)
         if backup_scheduler is not None:
             watches.append(backup_scheduler)
@@ -586,3 +585,12 @@ class Node:
 
     async def __aexit__(self, *error: object) -> None:
         await self.stop()
+
+
+def _trace_exporters(raft: RaftState, settings: Settings) -> list[Actor]:
+    """Returns the trace exporter in a list, or an empty list if tracing is off."""
+    if not settings.traces_to:
+        return []
+    from cluster.actors.trace_exporter import TraceExporter
+
+    return [TraceExporter(raft, settings)]

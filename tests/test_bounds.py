@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.api.http import worker_websocket_relay
+from cluster.api.http import forwarding
 from cluster.api.jobs import output_limits
 from cluster.api.jobs.lookup_and_listing import PAGE_BYTES_MAX
 from cluster.api.workers import frame_codec
@@ -40,11 +40,11 @@ PAIRS = {
     ),
     "what nodes pass on to the leader": (
         frame_codec.READ_BYTES_MAX,
-        worker_websocket_relay.FRAME_BYTES_MAX,
+        forwarding.FRAME_BYTES_MAX,
     ),
     "what nodes pass on to a worker": (
         stream.FRAME_BYTES_MAX,
-        worker_websocket_relay.FRAME_BYTES_MAX,
+        forwarding.FRAME_BYTES_MAX,
     ),
     "live log of a worker": (
         TEXT * (report_queue.FRAME_BYTES_MAX + context.LOG_BYTES_MAX),

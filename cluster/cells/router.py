@@ -28,14 +28,15 @@ from cluster.api.http.forwarding import (
     FORWARDED_BY,
     FORWARDED_MAX,
     NEVER_SENT,
+    RELAY_HEADER,
     SESSION,
     HandedOverError,
     end_to_end,
+    relay_websocket,
     send_on,
 )
 from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
-from cluster.api.http.worker_websocket_relay import ASKED, relay
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.peer_cell_client import Peers, unreachable
 from cluster.machine import cells as tables
@@ -154,16 +155,18 @@ class Router:
     async def _relay(self, request: web.Request, cell: str, who: Principal) -> web.StreamResponse:
         """Handle a worker that has connected to the wrong cell. `/v1/cluster` shows most workers
         their own cell's leader, so they only have to ask again."""
-        if ASKED not in request.headers and (who.tenant or who.is_pinned or who.role == "worker"):
+        if RELAY_HEADER not in request.headers and (
+            who.tenant or who.is_pinned or who.role == "worker"
+        ):
             # A signed response would name this cell's leader, and the worker would return to it.
             signed = {INDEX_HEADER: str(self._services.raft.applied_index)}
             text = f"This worker must connect to the cell {cell}."
             raise ProblemError("not_leader", text, leader=None, headers=signed)
         headers = _headers(request, cell)
-        headers[ASKED] = "1"
+        headers[RELAY_HEADER] = "1"
         for url in self._urls(cell):
             try:
-                return await relay(request, request.app[SESSION], url, headers)
+                return await relay_websocket(request, request.app[SESSION], url, headers)
             except ProblemError as problem:
                 if problem.code != "not_leader":
                     raise

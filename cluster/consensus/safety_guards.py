@@ -120,7 +120,7 @@ GUARDS = {
     # D3: no limit for frames or silent connections. Closed: lengths are checked before memory is
     # taken, and strangers wait in a bounded room.
     # D4: after a claimed term of 2^62 nobody can be elected. Closed: numbers have a range, and
-    # network_event_routing.py drops what contradicts itself.
+    # raft_protocol.py drops what contradicts itself.
     # What the library lacks
     "aba_durable": "a write of a removed entry does not make its successor durable",
     "persist_then_speak": "votes and acks are sent only after the state behind them is on disk",

@@ -30,9 +30,9 @@ from cluster.machine.feature_level_support import (
     SHARING,
     is_known,
 )
-from cluster.machine.jobs import lock_handover
+from cluster.machine.jobs import immediate_dispatch, lock_handover
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
-from cluster.machine.jobs.links import follow_up_immediate_dispatch, notify_dependents_of_job_end
+from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.locks import new_leader
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.overlap import settle
@@ -118,7 +118,7 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
             result = yield from _finish(state, result, effects)
         if len(ended) > ended_before and tables.watched:
             yield from _notify_watchers(state, effects, ended_before)
-            follow_up_immediate_dispatch.note(state, effects, ready_before)
+            immediate_dispatch.note_follow_ups(state, effects, ready_before)
         if tables.turns.by_job or state.attempts_stopped:
             yield from _arrange(state, effects, ended_before, ready_before)
         if undo_log.writes_to:

@@ -45,9 +45,8 @@ from .option_validation import (
     check_task,
     check_timing,
 )
-from .outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .task_kinds import Kind, kind_of
-from .tasks import Task
+from .tasks import Task, submit_to_outbox, submit_to_outbox_sync
 from .worker_defaults import WorkerDefaults
 
 if TYPE_CHECKING:

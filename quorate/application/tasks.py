@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 import msgspec
 from msgspec import UNSET
 
+from .. import extend
 from ..clients import payloads
 from ..clients.handle import Handle, reading_by
 from ..clients.job_request_builder import (
@@ -38,7 +39,6 @@ from .computed_keys import COMPUTED, computed, is_computed
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
 from .function_signatures import Signature, read_batch_signature, read_signature
-from .outbox_option import submit_to_outbox, submit_to_outbox_sync
 from .payload_binding import Bind
 from .task_kinds import Kind
 
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from ..clients.client import Client
     from .app import Scheduler
     from .batch_task_option import Batch
+
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -376,3 +377,19 @@ class Task(Undoable, Generic[R]):
 
         self._converter = convert
         return convert
+
+
+# -- outbox option ---------------------------------------------------------------------------------
+# The option `outbox=` of a submission, which the outbox extension implements.
+
+
+async def submit_to_outbox(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:
+    """Writes the jobs in the open transaction of an async or blocking database connection."""
+    handles: list[Handle[Any]] = await extend.hook("outbox.submit")(requests, connection)
+    return handles
+
+
+def submit_to_outbox_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHandle[Any]]:
+    """Writes the jobs in the open transaction of a blocking database connection."""
+    handles: list[SyncHandle[Any]] = extend.hook("outbox.submit_sync")(requests, connection)
+    return handles

@@ -24,8 +24,8 @@ from ..clients import payloads
 from ..executors.async_function import AsyncFunction
 from ..wire.parsing.trace_context_in_payload import split_origin
 from .attempt_result_reporting import OutcomeReporter
-from .durable_context_backend import FunctionPort
 from .frame_decoding import Key
+from .job_context_backend import JobPort
 from .large_output_store import ASKED_BYTES_MIN, bounded
 from .report_queue import ReportQueue
 from .running_attempt import RunningAttempt
@@ -33,7 +33,7 @@ from .running_attempt import RunningAttempt
 SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
 
 
-class JobTasks(FunctionPort):
+class JobTasks(JobPort):
     """The part of the runner that tracks attempts and runs them in asyncio tasks."""
 
     def __init__(self, outbox: ReportQueue, lend: Callable[[int], None]) -> None:

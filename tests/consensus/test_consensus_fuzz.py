@@ -53,7 +53,7 @@ from cluster.consensus.network.peer_connection import (
     Handshake,
     HandshakeError,
 )
-from cluster.consensus.network_event_routing import TERM_LEAP_MAX, implausibility_of
+from cluster.consensus.raft_protocol import TERM_LEAP_MAX, implausibility_of
 
 KEY = b"k" * 32
 REASONS = {"oversize", "bad_crc", "bad_message", "bad_entries"}

@@ -12,14 +12,14 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
 from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.audit_context import SIGNER, signed
-from cluster.actors.proposals.commit_delay import DELAY_S, CommitDelay
-from cluster.actors.proposals.record_idempotency_key import REQUEST_MARK
 from cluster.actors.services_for_api import (
     DiskFull,
     LevelTooLow,
@@ -29,7 +29,7 @@ from cluster.actors.services_for_api import (
 )
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
-from cluster.machine.commands import Command
+from cluster.machine.commands import Command, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, level_needed
 from cluster.policy.load_shedding import STAGES, Overload
 from cluster.raft_state import RaftState
@@ -208,7 +208,7 @@ class Proposer:
             self._expiry = loop.call_later(QUEUE_WAIT_S, self._expire)
 
     def count_submission(self) -> None:
-        """Count a client's submission that has joined the waiting commands. See `commit_delay`."""
+        """Count a client's submission that has joined the waiting commands."""
         if self._delay.arrived() and self._next_pump is not None and not self._in_flight:
             self._next_pump.cancel()
             self._next_pump = asyncio.get_running_loop().call_soon(self._pump)
@@ -382,3 +382,80 @@ def _fail(callers: Sequence[Caller | None], error: Exception) -> None:
     for caller in callers:
         if caller is not None:
             caller.failed(error)
+
+
+# -- commit delay ----------------------------------------------------------------------------------
+# Decides whether the next log entry waits a moment for clients that have just been answered.
+#
+# Blocking clients that submit in a loop split into two groups: one waits for the entry in flight,
+# and the other for the next entry. An entry costs every node as much as several jobs do, so it is
+# cheaper to let both groups share one entry. PostgreSQL's `commit_delay` serves the same purpose.
+#
+# The delay applies only while it works. If the clients do not come back in time, the following
+# entries do not wait, and their number doubles with every further miss.
+
+DELAY_S = 0.002
+CLIENTS_MIN = 3  # With fewer clients, latency matters more than the cost of an entry.
+CLIENTS_MAX = 32  # With more clients, entries are large anyway.
+SKIPPED_MAX = 1_024  # entries
+
+
+class CommitDelay:
+    """Counts submissions. The proposer owns the timer."""
+
+    def __init__(self) -> None:
+        self._waiting = 0  # submissions for the next entry
+        self._expected = 0  # the number that ends the delay; 0: there is no delay
+        self._skip = 0  # entries that will not be delayed
+        self._backoff = 0  # what `_skip` was after the last miss
+
+    @property
+    def is_on(self) -> bool:
+        return self._expected > 0
+
+    def arrived(self) -> bool:
+        """Counts a submission. Returns whether it ends the delay."""
+        self._waiting += 1
+        if self._waiting != self._expected:
+            return False
+        self._expected = 0
+        self._backoff //= 2
+        return True
+
+    def take(self) -> int:
+        """Returns the number of submissions for the entry that is being built, and reset that
+        count."""
+        if self._expected:
+            self._expected = 0
+            self._skip = self._backoff = min(2 * self._backoff + 1, SKIPPED_MAX)
+        taken, self._waiting = self._waiting, 0
+        return taken
+
+    def committed(self, answered: int) -> None:
+        """Record that `answered` submissions were committed. Their clients may submit again at
+        once."""
+        clients = answered + self._waiting
+        if not answered or not CLIENTS_MIN <= clients <= CLIENTS_MAX:
+            return
+        if self._skip:
+            self._skip -= 1
+        else:
+            self._expected = clients
+
+
+# -- record idempotency key ------------------------------------------------------------------------
+# Records an idempotency key in the same log entry as the first command of its request.
+#
+# So a later leader knows the key if, and only if, the request has begun to take effect.
+
+
+@dataclass(slots=True)
+class RequestMark:
+    """`command` is a submission without jobs, which stores nothing but the key. It is None once the
+    proposer has taken it, and when the request is over."""
+
+    command: SubmitJobs | None
+
+
+# Set by the API for the request that it is answering.
+REQUEST_MARK: ContextVar[RequestMark | None] = ContextVar("request_mark", default=None)

@@ -13,8 +13,13 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from cluster.actors.proposals.proposer import FutureCaller, LateCommands, Part, Proposer
-from cluster.actors.proposals.record_idempotency_key import REQUEST_MARK
+from cluster.actors.proposals.proposer import (
+    REQUEST_MARK,
+    FutureCaller,
+    LateCommands,
+    Part,
+    Proposer,
+)
 from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed

@@ -13,7 +13,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 import aiohttp
-from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, web
+from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, WSMsgType, web
 from aiohttp.typedefs import Handler
 from multidict import CIMultiDict
 from yarl import URL
@@ -30,7 +30,6 @@ from cluster.api.errors import ProblemError, no_leader, outcome_unknown
 from cluster.api.http.client_disconnect import ClientLeftError, while_connected
 from cluster.api.http.consistency import LEVELS, confirm
 from cluster.api.http.tls import peer_context
-from cluster.api.http.worker_websocket_relay import ASKED, relay
 from cluster.api.jobs.finished_job_peer_lookup import (
     SAFE_METHODS,
     NotInLocalHistoryError,
@@ -154,8 +153,10 @@ class Forwarding:
                 await self._check_key(request)
                 return await self._answer(request, handler)
             leader = self._services.raft.leader_http
-            if leader is not None and ASKED in request.headers:
-                return await relay(request, request.app[SESSION], leader, self._headers(request))
+            if leader is not None and RELAY_HEADER in request.headers:
+                return await relay_websocket(
+                    request, request.app[SESSION], leader, self._headers(request)
+                )
             raise ProblemError(
                 "not_leader",
                 "workers must connect to the leader, and this node is not the leader",
@@ -370,3 +371,71 @@ def end_to_end(headers: Mapping[str, str]) -> CIMultiDict[str]:
         if name.lower() not in HOP_BY_HOP:
             kept.add(name, value)
     return kept
+
+
+# -- worker websocket relay ------------------------------------------------------------------------
+# Relays a worker's WebSocket to the leader, for workers that can reach only this node.
+#
+# That happens behind a proxy or outside the nodes' network. Workers ask for a relay only after the
+# leader's own address has failed, because each frame then costs time on two nodes.
+
+RELAY_HEADER = "X-Quorate-Relay"
+FRAME_BYTES_MAX = 64 << 20  # the largest frame that workers accept
+CLOSE_SECONDS = 1.0
+HANDSHAKE_PREFIX = "sec-websocket-"  # the prefix of handshake headers, which are not forwarded
+
+Socket = aiohttp.ClientWebSocketResponse | web.WebSocketResponse
+
+
+async def relay_websocket(
+    request: web.Request, session: aiohttp.ClientSession, leader: str, headers: CIMultiDict[str]
+) -> web.StreamResponse:
+    """Relays frames both ways until a side closes. Raises not_leader if the leader is
+    unreachable."""
+    offered = request.headers.get("Sec-WebSocket-Protocol", "")
+    protocols = [name.strip() for name in offered.split(",") if name.strip()]
+    near = web.WebSocketResponse(
+        protocols=protocols, max_msg_size=FRAME_BYTES_MAX, compress=False, timeout=CLOSE_SECONDS
+    )
+    if not near.can_prepare(request).ok:
+        raise ProblemError(
+            "upgrade_required",
+            "this address is for workers, and accepts only a WebSocket connection",
+        )
+    kept = [
+        (name, value)
+        for name, value in headers.items()
+        if not name.lower().startswith(HANDSHAKE_PREFIX)
+    ]
+    try:
+        far = await session.ws_connect(
+            URL(leader + request.rel_url.raw_path_qs, encoded=True),
+            headers=CIMultiDict(kept),
+            protocols=protocols,
+            max_msg_size=FRAME_BYTES_MAX,
+            timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
+        )
+    except (aiohttp.ClientError, TimeoutError) as error:
+        raise ProblemError("not_leader", f"the leader cannot be reached: {error}") from None
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(far.close)
+        await near.prepare(request)
+        stack.push_async_callback(near.close)
+        ways = [
+            asyncio.create_task(_relay_frames(near, far)),
+            asyncio.create_task(_relay_frames(far, near)),
+        ]
+        try:
+            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for way in ways:
+                way.cancel()
+            await asyncio.gather(*ways, return_exceptions=True)
+    return near
+
+
+async def _relay_frames(source: Socket, target: Socket) -> None:
+    """Copies binary frames from `source` to `target`, with backpressure, until one closes."""
+    with contextlib.suppress(ConnectionError):
+        while (message := await source.receive()).type is WSMsgType.BINARY:
+            await target.send_bytes(message.data)

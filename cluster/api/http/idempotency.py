@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from cluster.actors.proposals.record_idempotency_key import REQUEST_MARK, RequestMark
+from cluster.actors.proposals.proposer import REQUEST_MARK, RequestMark
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.errors import KINDS, ProblemError, problem_of, refusal

@@ -157,7 +157,6 @@ RESOURCE_TYPE = ResourceType(
         "jobs.keys.rate_limit_cost_correction",
         "jobs.keys.attach_limit_keys",
         "jobs.links.dependencies_and_callbacks",
-        "jobs.links.follow_up_immediate_dispatch",
         "jobs.submit_and_cancel",
     ),
     audit_view=_audit_view,

@@ -13,7 +13,7 @@ from actor_rig import Rig, virtual
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from cluster.actors.traces import exporter
+from cluster.actors import trace_exporter
 from cluster.machine.commands import CancelJobs
 from cluster.settings import Settings
 from quorate import Client, Context, Scheduler, Worker
@@ -55,7 +55,7 @@ def attributes(span: dict[str, Any]) -> dict[str, str]:
 async def test_a_job_is_a_trace_that_spans_of_its_task_join(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exporter, "SEND_S", 0.02)
+    monkeypatch.setattr(trace_exporter, "SEND_S", 0.02)
     collector, parents = Collector(), list[str]()
     app = web.Application()
     app.router.add_post("/v1/traces", collector.take)
@@ -121,7 +121,7 @@ class Scripted:
 @virtual
 async def test_a_collector_that_wants_quiet_is_left_alone() -> None:
     rig = Rig()
-    sender = exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
+    sender = trace_exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
     collector = Scripted((503, {}, b""), (503, {}, b""), (429, {"Retry-After": "30"}, b""))
     sender._outgoing = cast(Any, collector)
     await rig.lead([sender])
@@ -138,7 +138,7 @@ async def test_a_collector_that_wants_quiet_is_left_alone() -> None:
 @virtual
 async def test_refused_spans_are_told_once(caplog: pytest.LogCaptureFixture) -> None:
     rig = Rig()
-    sender = exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
+    sender = trace_exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
     refused = b'{"partialSuccess": {"rejectedSpans": "3", "errorMessage": "too old"}}'
     answers = [b'{"partialSuccess": {"rejectedSpans": "0"}}', refused, refused, b"{}", b"no JSON"]
     sender._outgoing = cast(Any, Scripted(*((200, {}, body) for body in answers)))
@@ -161,7 +161,7 @@ async def test_traces_that_are_refused_for_good_are_told_to_be_lost(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig = Rig()
-    sender = exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
+    sender = trace_exporter.TraceExporter(rig.raft, Settings(traces_to="http://127.0.0.1:1"))
     sender._outgoing = cast(Any, collector := Scripted((400, {}, b"")))
     await rig.lead([sender])
     await rig.submit()

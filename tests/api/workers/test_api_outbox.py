@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, cast
 
 from cluster.api.workers import frame_codec
-from cluster.api.workers.frame_queue import AT_ONCE_BYTES, PULSE_SLOTS, FrameQueue
+from cluster.api.workers.stream import AT_ONCE_BYTES, PULSE_SLOTS, FrameQueue
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 TTL_S = 3.0

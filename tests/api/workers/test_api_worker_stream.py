@@ -11,7 +11,7 @@ from aiohttp import WSMsgType
 from api_fakes import serving, until
 
 from cluster.actors.services_for_api import Overloaded
-from cluster.api.workers import frame_queue, result_commits, stream
+from cluster.api.workers import result_commits, stream
 from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, BadFrame, decode
 from cluster.consensus import ProposalOutcome
 from quorate.wire.frames import SUBPROTOCOL
@@ -368,7 +368,7 @@ async def test_heartbeats_flow_and_silence_ends_the_link(tmp_path):
 
 
 async def test_a_worker_that_reads_nothing_is_cut_off(api, node, monkeypatch):
-    monkeypatch.setattr(frame_queue, "BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(stream, "BYTES_MAX", 1 << 20)
     async with linked(api) as link:
         await link.register()
         connection = next(iter(node.app[stream.CONNECTIONS]))

@@ -226,7 +226,7 @@ async def test_a_thread_that_waits_is_free_again(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever the function makes of that: it begins anew when its wait is over."""
-    monkeypatch.setattr("quorate.worker.durable_context_backend.IN_THREAD", SuspendTimeouts(0.05))
+    monkeypatch.setattr("quorate.worker.job_context_backend.IN_THREAD", SuspendTimeouts(0.05))
     left, loop = asyncio.Queue[str](), asyncio.get_running_loop()
 
     @app.task()
@@ -252,9 +252,7 @@ async def test_a_thread_that_waits_is_free_again(
 async def test_a_function_stays_while_a_thread_of_it_is_busy(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, waits_itself: bool
 ) -> None:
-    monkeypatch.setattr(
-        "quorate.worker.durable_context_backend.IN_THREAD", SuspendTimeouts(0.01, 0.01)
-    )
+    monkeypatch.setattr("quorate.worker.job_context_backend.IN_THREAD", SuspendTimeouts(0.01, 0.01))
     looks, consider, may_end = asyncio.Queue[None](), Waits.consider, threading.Event()
 
     def looked(waits: Waits, *args: float) -> None:

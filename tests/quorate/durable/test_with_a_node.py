@@ -11,7 +11,7 @@ import pytest
 from quorate import BeginAgain, Context, Scheduler, current
 from quorate.testing import local_node
 from quorate.worker import Worker
-from quorate.worker import durable_context_backend as function_port
+from quorate.worker import job_context_backend as function_port
 
 APART = """
 import asyncio, sys
