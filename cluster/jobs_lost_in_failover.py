@@ -313,7 +313,7 @@ def _read(path: Path) -> Folder:
     if members is None and found.snapshots:
         members = read_members(FILES, found.snapshots[-1], found.cluster)
     layout = (members and members.layout) or NO_LAYOUT
-    return Folder(term, index, path, layout.foundings, members.life if members else "")
+    return Folder(term, index, path, layout.foundings, members.incarnation if members else "")
 
 
 def _founding_after(best: Folder, folders: Sequence[Path], known: Sequence[Founding]) -> Founding:

@@ -406,7 +406,7 @@ class RaftState:
         replica has all acknowledged writes. A restored cluster first waits for its incarnation id,
         because its job ids depend on it."""
         is_founding = generation_of(term) > generation_of(self.state.epoch)
-        needs_state = self.state.awaits_life or is_founding
+        needs_state = self.state.awaits_incarnation or is_founding
         awaits_incarnation = needs_state and not self.consensus.is_leader_ready
         if awaits_incarnation or not all(gate() for gate in self._epoch_gates):
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
@@ -430,7 +430,7 @@ class RaftState:
             elif self.epoch == term and self.consensus.role is Role.LEADER:
                 asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
-        incarnation = self.consensus.members().life
+        incarnation = self.consensus.members().incarnation
         commands = opening(self.state, incarnation, self.levels(), self._clock.now_ms())
         if is_founding:  # Only one batch opens a generation, so the failover is audited once.
             commands += self._audit_of_failover()

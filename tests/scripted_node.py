@@ -65,7 +65,7 @@ class ScriptedLog:
         self.read_failure: ReadFailure | None = None
         self.read_indexes = 0  # The number of linearizable reads.
         self.others: list[PeerStatus] = []
-        self.life = ""  # The cluster's incarnation id.
+        self.incarnation = ""  # The cluster's incarnation id.
         self.changes: list[tuple[str, ...]] = []  # The requested membership changes.
         self.refusals: list[Exception] = []  # The errors that the next changes raise.
         self._members_epoch = 0
@@ -157,7 +157,7 @@ class ScriptedLog:
     def members(self) -> MemberList:
         standings = sorted({self.machine.node_id: "voter", **self.standings}.items())
         members = tuple(Member(name, cast(Standing, standing)) for name, standing in standings)
-        return MemberList(self._members_epoch, members, life=self.life)
+        return MemberList(self._members_epoch, members, incarnation=self.incarnation)
 
     async def add_member(self, node_id: str, timeout_ms: int, standing: Standing) -> None:
         self._change("add", node_id, standing)
@@ -203,7 +203,7 @@ class ScriptedNode(SingleNode):
         super().__init__(Settings(data=folder, **settings), self.wall)
         self.assemble(seed=1)
         self.log = cast(ScriptedLog, self.raft.consensus)
-        self.log.life = "ab" * 8
+        self.log.incarnation = "ab" * 8
         self.app = build_app(self.services)
         self.lead()
         self._opened_at = self.raft.applied_index

@@ -144,7 +144,7 @@ def _held(state: State, job: Job) -> Held:
     tables, spec = state.tables, job.kind.spec
     places: Counter[Subject] = Counter()
     most: dict[Subject, int] = {}
-    turn, wants = tables.turns.get(job.id), tables.job_keys.wants(job.id)
+    turn, wants = tables.lock_queues.get(job.id), tables.job_keys.wants(job.id)
     for name, count in (turn.wants if turn is not None else Counter[str]()).items():
         row = tables.locks.by_name[name]
         subject = Subject("key", f"lock {name}")

@@ -28,7 +28,7 @@ class Marks(NamedTuple):
 def marks_of(services: Services) -> Marks:
     """Returns the caller's prefixes. Both are empty if the cluster's incarnation has no name, as in
     clusters created by older releases."""
-    incarnation, tenant = services.raft.consensus.members().life, WHO.get().tenant
+    incarnation, tenant = services.raft.consensus.members().incarnation, WHO.get().tenant
     if not is_named(incarnation):
         return Marks("", "")
     # After a split, this cluster no longer sees every reference to the files that it has written.

@@ -188,7 +188,7 @@ def _origin(bundle: Bundle, index: int, ids_skipped: int, state: State) -> bytes
     """Return a hash that is equal for members restored to the same state. It includes the changes
     that earlier releases do not make, so that members with different states cannot share a log."""
     words = [bundle.manifest.parts[STATE].sha256, str(index), str(ids_skipped)]
-    if state.awaits_life:
+    if state.awaits_incarnation:
         words.append(f"level {state.level}")
     if state.next_token:
         words.append(f"tokens {state.next_token}")

@@ -119,7 +119,7 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
         if len(ended) > ended_before and tables.watched:
             yield from _notify_watchers(state, effects, ended_before)
             immediate_dispatch.note_follow_ups(state, effects, ready_before)
-        if tables.turns.by_job or state.attempts_stopped:
+        if tables.lock_queues.by_job or state.attempts_stopped:
             yield from _arrange(state, effects, ended_before, ready_before)
         if undo_log.writes_to:
             undo_log.close()
@@ -168,7 +168,7 @@ def _fire_due(state: State, effects: Effects) -> Steps[None]:
             _settle(state, effects)
         if state.tables.watched and len(ended) > ended_before:
             yield from _notify_watchers(state, effects, ended_before)
-        if state.tables.turns.by_job:
+        if state.tables.lock_queues.by_job:
             yield from _arrange(state, effects, ended_before, ready_before)
 
 

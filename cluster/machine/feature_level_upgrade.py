@@ -36,7 +36,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
         for flow in state.tables.workflows.by_id.values():
             flow.unjudged = True  # older releases restored members without it
     if state.level < LINES <= command.level:
-        state.lanes_changed = [row.job_id for row in state.tables.turns.rows()]
+        state.lanes_changed = [row.job_id for row in state.tables.lock_queues.rows()]
     was, state.level = state.level, max(state.level, command.level)
     if was < HOLDS <= state.level:
         for flow in state.tables.workflows.by_id.values():

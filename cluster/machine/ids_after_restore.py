@@ -57,7 +57,7 @@ SKIPS_PER_RANK = 4  # A leader that fails at the wrong time makes the next one s
 def await_incarnation(state: State) -> None:
     """Mark a state as restored, so that its first leader starts a new incarnation."""
     state.level = max(state.level, COMMAND_LEVELS[BeginLife])
-    state.awaits_life = True
+    state.awaits_incarnation = True
 
 
 def opening(
@@ -70,7 +70,7 @@ def opening(
     A new cluster also starts at the highest feature level that all its members support.
     """
     commands: list[Command] = []
-    if state.awaits_life:
+    if state.awaits_incarnation:
         place = int(incarnation, 16) % PLACES + 1
         ids, counts = place * IDS_APART, place * COUNTS_APART
         if state.level >= ISOLATION:
@@ -126,7 +126,7 @@ def _tokens_from(state: State, clock_ms: int, random_skip: int) -> int:
 @reduces(BeginLife)
 def begin_incarnation(state: State, command: BeginLife, effects: Effects) -> Result:
     """Advance the counters once per restore. A repeat by the next leader changes nothing."""
-    if state.awaits_life:
+    if state.awaits_incarnation:
         _skip_numbers(state, command)
         state.attempts_from += command.counts
     return DONE
@@ -136,7 +136,7 @@ def begin_incarnation(state: State, command: BeginLife, effects: Effects) -> Res
 def begin_fenced_incarnation(state: State, command: BeginFencedLife, effects: Effects) -> Result:
     """Advance the counters like `begin_incarnation`. Fencing tokens never decrease, whatever the
     command says."""
-    if state.awaits_life:
+    if state.awaits_incarnation:
         _skip_numbers(state, command)
         state.attempts_from = max(state.attempts_from + 1, command.attempts_from)
         lowest = max(state.next_token, state.next_job_id)
@@ -147,12 +147,12 @@ def begin_fenced_incarnation(state: State, command: BeginFencedLife, effects: Ef
 @reduces(BeginGeneration)
 def begin_generation(state: State, command: BeginGeneration, effects: Effects) -> Result:
     """Advance the counters after a failover. A repeat by the next leader only skips further."""
-    state.awaits_life = True
+    state.awaits_incarnation = True
     return begin_fenced_incarnation(state, command, effects)
 
 
 def _skip_numbers(state: State, command: BeginLife | BeginFencedLife) -> None:
-    state.awaits_life = False
+    state.awaits_incarnation = False
     state.next_job_id += command.ids
     state.next_worker_id += command.ids
     state.first_own_id = state.next_job_id

@@ -96,7 +96,7 @@ def _check_lock_queues(state: State) -> None:
     owners = {owner for _, owner in held}
     for_jobs = {(row.name, h.owner) for row in rows.values() for h in row.holders if not h.ttl_ms}
     stopping = tables.stopping.by_job
-    for row in tables.turns.rows():
+    for row in tables.lock_queues.rows():
         is_kept = any(row.job_id in jobs for jobs in (tables.jobs, tables.dead, stopping))
         assert is_kept, f"job {row.job_id} is gone, but its lock wait entry remains"
         job, owner = tables.jobs.get(row.job_id), f"job {row.job_id}"

@@ -76,7 +76,7 @@ class Header(Struct, array_like=True, gc=False):
     releases: str = ""
     missed: dict[str, int] = {}
     level: int = BASE_LEVEL
-    awaits_life: bool = False
+    awaits_incarnation: bool = False
     counts_from: int = 0
     first_own_id: int = 0
     setbacks: int = 0
@@ -156,7 +156,7 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
         "specs": lists(row.spec for row in tables.specs.values()),
         **job_sections(tables.jobs, specs),
         "schedules": (
-            [schedule_entry(row, row.id in state.astray) for row in schedules]
+            [schedule_entry(row, row.id in state.needs_replan) for row in schedules]
             for schedules in lists_by_weight(tables.schedules.values(), schedules_weight)
         ),
         "requests": lists(
@@ -180,8 +180,9 @@ def _header(state: State) -> tuple[object, ...]:
     header = Header(
         FORMAT, state.now_ms, state.epoch, state.digest, state.next_job_id,
         state.next_worker_id, state.next_schedule_id, state.totals, state.releases, state.missed,
-        state.level, state.awaits_life, state.counts_from, state.first_own_id, state.setbacks,
-        state.leaps, state.version_gone, state.attempts_from, state.tokens_from, state.next_token,
+        state.level, state.awaits_incarnation, state.counts_from, state.first_own_id,
+        state.setbacks, state.leaps, state.version_gone, state.attempts_from, state.tokens_from,
+        state.next_token,
     )  # fmt: skip
     fields = msgspec.structs.astuple(header)
     return fields if state.level >= ISOLATION else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
@@ -343,7 +344,7 @@ class Loader:
         state.totals = header.totals
         state.releases, state.missed = header.releases, header.missed
         state.level = header.level
-        state.awaits_life = header.awaits_life
+        state.awaits_incarnation = header.awaits_incarnation
         state.counts_from, state.first_own_id = header.counts_from, header.first_own_id
         state.setbacks, state.leaps = header.setbacks, header.leaps
         state.version_gone = header.version_gone
@@ -369,8 +370,8 @@ class Loader:
                 row.timer = add(row.next_fire_ms, SCHEDULE, [row.id])
             elif row.next_fire_ms:
                 state.due_schedules[row.id] = None
-            if entry.astray:
-                state.astray[row.id] = None
+            if entry.needs_replan:
+                state.needs_replan[row.id] = None
             for backfill in row.waiting.backfills.values() if row.waiting is not None else ():
                 if backfill.next_ms:
                     backfill.timer = add(backfill.next_ms, BACKFILL, [row.id])

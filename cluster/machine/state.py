@@ -57,7 +57,7 @@ class State:
         self.next_worker_id = FIRST_ID
         self.next_schedule_id = FIRST_ID
         self.due_schedules: dict[str, None] = {}  # their timer fired, they are not launched yet
-        self.awaits_life = False  # restored, and waiting for its first leader
+        self.awaits_incarnation = False  # restored, and waiting for its first leader
         self.counts_from = 0  # versions continue after this number
         self.attempts_from = 0  # attempts of jobs with ids below `first_own_id` continue after it
         self.tokens_from = 0  # lower lock tokens were issued before the last restore
@@ -68,7 +68,9 @@ class State:
         self.missed: dict[str, int] = {}  # occurrences that did not run, by reason
         self.setbacks = 0  # corrections of time, and splits; older batches are refused
         self.leaps: tuple[Leap, ...] = ()
-        self.astray: dict[str, None] = {}  # schedules whose next occurrence must be recomputed
+        self.needs_replan: dict[
+            str, None
+        ] = {}  # schedules whose next occurrence must be recomputed
         self.submitted: Submitted | None = None  # within a batch: its last submission
         self.results: list[Result] = []  # within a batch: the results so far
         self.new_jobs = NO_JOBS  # within a batch: unassigned jobs of its last submission
@@ -152,12 +154,12 @@ class State:
         return row
 
     def lock_changed(self, name: str) -> None:
-        if self.tables.turns.by_job:
+        if self.tables.lock_queues.by_job:
             self.locks_changed[name] = None
 
     def leave_worker(self, job: Job) -> None:
         """End a running job's attempt: release its timer, its key limits and its worker's slot."""
-        if self.tables.turns.by_job:
+        if self.tables.lock_queues.by_job:
             self.attempts_ended.append(job.id)
         self.timers.release(job)
         if self.tables.job_keys.jobs:
@@ -172,7 +174,7 @@ class State:
         """Remove a job from the live tables in its final state, and report it. This must not
         fail."""
         tables = self.tables
-        if tables.job_keys.jobs or tables.turns.by_job or tables.job_notes.by_job:
+        if tables.job_keys.jobs or tables.lock_queues.by_job or tables.job_notes.by_job:
             finished = with_needs(tables, finished)
         if tables.spending:
             finished = with_spent(tables, finished, is_dead=state_after == lifecycle.FAILED)

@@ -302,7 +302,7 @@ class Tables:
         self.dead, self.workers, self.calendars = self[DeadLetters], self[Workers], self[Calendars]
         self.controls, self.limits, self.starts = self[Controls], self[Limits], self[Starts]
         self.access, self.keys, self.tenants = self[Openings], self[Keys], self[Tenants]
-        self.job_keys, self.turns, self.locks = self[JobKeys], self[LockQueues], self[Locks]
+        self.job_keys, self.lock_queues, self.locks = self[JobKeys], self[LockQueues], self[Locks]
         self.job_notes, self.spending = self[JobNotes], self[Spending]
         self.events, self.checkpoints = self[Events], self[Checkpoints]
         self.functions = self[Functions]

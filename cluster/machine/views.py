@@ -211,7 +211,7 @@ def queue_of(state: State, job_id: int) -> str | None:
 
 
 def _with_locks(state: State, view: JobView) -> JobView:
-    turn = state.tables.turns.get(view.id)
+    turn = state.tables.lock_queues.get(view.id)
     if turn is not None:
         view.locks = turn.locks
     return view

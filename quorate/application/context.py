@@ -111,6 +111,7 @@ class Context(Calls):
         "in_process",
         "is_cleaning_up",
         "job_number",
+        "last_progress",
         "logical_time",
         "max_retries",
         "name",
@@ -119,7 +120,6 @@ class Context(Calls):
         "stop_at",
         "stop_reason",
         "threads",
-        "told_progress",
         "unawaited",
     )
 
@@ -165,7 +165,7 @@ class Context(Calls):
         self.child_jobs: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
         self._log: BoundedLog | None = None
         self._logger: JobLogger | None = None
-        self.told_progress: tuple[float | None, str | None] | None = None  # the latest
+        self.last_progress: tuple[float | None, str | None] | None = None  # the latest
 
     @property
     def job_id(self) -> str:
@@ -299,7 +299,7 @@ class Context(Calls):
             message = message[:PROGRESS_CHARS_MAX]
         if self._function is not None and self._function.silences():
             return
-        self.told_progress = fraction, message
+        self.last_progress = fraction, message
         self._port.report_progress(self, fraction, message)
 
     def used(self, key: str, amount: int) -> None:

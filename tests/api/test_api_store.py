@@ -74,10 +74,10 @@ async def test_nobody_cleans_up_for_another_tenant_nor_for_another_life(api: Api
     asked = {"files": [blue["mark"] + "0" * 16]}
     assert (await tenants("red", "POST", "/v1/store/files", asked)).json["used"] == asked["files"]
     assert (await tenants("cluster", "POST", "/v1/store/files", asked)).json == {"used": []}
-    api.node.log.life = "cd" * 8  # restored, or begun anew
+    api.node.log.incarnation = "cd" * 8  # restored, or begun anew
     other = await tenants.get("cluster", "/v1/store")
     assert not whole["mark"].startswith(other["cleans"])
-    api.node.log.life = "-"  # as an earlier release left it
+    api.node.log.incarnation = "-"  # as an earlier release left it
     other = await tenants.get("cluster", "/v1/store")
     assert other["mark"] == other["cleans"] == ""
     told = await tenants("cluster", "POST", "/v1/store/files", asked)

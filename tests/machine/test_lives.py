@@ -180,7 +180,7 @@ def test_a_life_begins_once() -> None:
 def test_a_bound_of_the_level_holds_in_a_restored_cluster(level_max: int, level: int) -> None:
     state = snapshot.load([backup()])
     detach(state, level_max=level_max)
-    assert (state.level, state.awaits_life) == (level, level >= REPAIRS)
+    assert (state.level, state.awaits_incarnation) == (level, level >= REPAIRS)
 
 
 def test_a_cluster_that_was_never_restored_counts_from_one() -> None:

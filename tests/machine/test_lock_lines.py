@@ -44,14 +44,14 @@ def submit(state: State, *keys: KeySet | None, locks: tuple[str, ...] = ("licenc
 
 def ready(state: State) -> list[int]:
     jobs = state.tables.jobs
-    return [job_id for job_id in sorted(state.tables.turns.by_job)
+    return [job_id for job_id in sorted(state.tables.lock_queues.by_job)
             if jobs[job_id].state == lifecycle.READY]  # fmt: skip
 
 
 def test_a_job_that_no_worker_takes_holds_up_only_its_like() -> None:
     state = with_lock(size=1)
     submit(state, MARS, None, None, MARS, ANN)
-    first = min(state.tables.turns.by_job)
+    first = min(state.tables.lock_queues.by_job)
     assert ready(state) == [first, first + 1, first + 4]
     tell(state, c.RegisterWorker(WorkerSpec("w", 9, ("*",), ())))
     worker = max(state.tables.workers)
@@ -65,14 +65,14 @@ def test_jobs_that_lost_workers_hold_up_no_others() -> None:
     """They wait until they can begin alone."""
     state = with_lock(size=2)
     submit(state, None, None)
-    first = min(state.tables.turns.by_job)
+    first = min(state.tables.lock_queues.by_job)
     for _ in range(2):
         tell(state, c.RegisterWorker(WorkerSpec("w", 9, ("*",), ())))
         worker = max(state.tables.workers)
         tell(state, c.AssignJobs(worker, [first]), c.AssignJobs(worker, [first + 1]))
         tell(state, c.RemoveWorker(worker, True, "gone", True))
     submit(state, None, None)
-    assert ready(state) == [first, first + 1, max(state.tables.turns.by_job) - 1]
+    assert ready(state) == [first, first + 1, max(state.tables.lock_queues.by_job) - 1]
 
 
 def test_who_needs_two_places_is_not_passed_by_for_ever() -> None:
@@ -81,11 +81,11 @@ def test_who_needs_two_places_is_not_passed_by_for_ever() -> None:
     tell(state, c.RegisterWorker(WorkerSpec("w", 9, ("*",), ())))
     worker = max(state.tables.workers)
     submit(state, None, None)
-    one, other = sorted(state.tables.turns.by_job)
+    one, other = sorted(state.tables.lock_queues.by_job)
     tell(state, c.AssignJobs(worker, [one]))
     tell(state, c.AssignJobs(worker, [other]))
     submit(state, None, locks=("licence", "licence"))
-    wide = max(state.tables.turns.by_job)
+    wide = max(state.tables.lock_queues.by_job)
     submit(state, ANN, MARS)
     tell(state, c.CompleteJobs(worker, [one], [1]))
     assert ready(state) == []
@@ -102,9 +102,9 @@ def test_whoever_can_start_starts(seed: int) -> None:
     kinds = [None, MARS, ANN, *(KeySet((JobKey("customer", str(n)),)) for n in range(5))]
     for turn in range(400):
         if turn < 100 and rng.random() < 0.6:
-            before, keys = set(state.tables.turns.by_job), rng.choice(kinds)
+            before, keys = set(state.tables.lock_queues.by_job), rng.choice(kinds)
             submit(state, keys, locks=tuple(rng.choices("abcd", k=rng.randint(1, 2))))
-            stuck |= set(state.tables.turns.by_job) - before if keys is MARS else set()
+            stuck |= set(state.tables.lock_queues.by_job) - before if keys is MARS else set()
         able = [job_id for job_id in ready(state) if job_id not in stuck]
         if able and rng.random() < 0.6:
             running.append(rng.choice(able))
@@ -112,13 +112,13 @@ def test_whoever_can_start_starts(seed: int) -> None:
         elif running:
             tell(state, c.CompleteJobs(worker, [running.pop(rng.randrange(len(running)))], [1]))
     assert not running
-    assert set(state.tables.turns.by_job) <= stuck
+    assert set(state.tables.lock_queues.by_job) <= stuck
 
 
 def test_who_waited_before_the_level_was_raised_is_sorted_anew() -> None:
     state = with_lock(size=1, level=CORRECTIONS)
     submit(state, MARS, None, ANN, MARS, None)
-    first = min(state.tables.turns.by_job)
+    first = min(state.tables.lock_queues.by_job)
     assert ready(state) == [first]
     tell(state, c.RaiseLevel(LINES))
     assert ready(state) == [first, first + 1, first + 2]

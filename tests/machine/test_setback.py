@@ -210,9 +210,9 @@ def test_a_schedule_goes_on_where_time_went_wrong() -> None:
     cluster.does(fire)
     assert row.next_fire_ms == next_ms  # three nights without a backup
     cluster.comes_back()
-    assert (row.accounted_ms, list(cluster.state.astray)) == (RIGHT_MS, ["n"])
+    assert (row.accounted_ms, list(cluster.state.needs_replan)) == (RIGHT_MS, ["n"])
     cluster.does(c.ReplanSchedule("n", row.version, next_ms, NIGHT_MS, NIGHT_MS, "clock"))
-    assert (row.next_fire_ms, cluster.state.astray) == (NIGHT_MS, {})
+    assert (row.next_fire_ms, cluster.state.needs_replan) == (NIGHT_MS, {})
     ran = []
     for night in range(4):
         at_ms = cluster.now_ms = NIGHT_MS + night * DAY_MS
@@ -251,7 +251,7 @@ def test_an_occurrence_that_was_due_by_the_leap_alone_waits_again() -> None:
     assert cluster.state.due_schedules
     cluster.comes_back()
     assert row.timer is not None and row.next_fire_ms == NIGHT_MS
-    assert not cluster.state.due_schedules and not cluster.state.astray
+    assert not cluster.state.due_schedules and not cluster.state.needs_replan
 
 
 def test_a_busy_schedule_repeats_nothing_of_a_long_wrong_time() -> None:
@@ -313,7 +313,7 @@ def test_an_interval_that_was_defined_meanwhile_began_when_it_was() -> None:
     cluster.comes_back()
     row = cluster.state.tables.schedules["s"]
     assert [each.anchor_ms for each in row.plan.triggers] == [RIGHT_MS, named_ms]
-    assert list(cluster.state.astray) == ["s"]
+    assert list(cluster.state.needs_replan) == ["s"]
 
 
 def test_what_is_changed_before_its_next_occurrence_is_found_leaves_out_none() -> None:
@@ -329,7 +329,7 @@ def test_what_is_changed_before_its_next_occurrence_is_found_leaves_out_none() -
     )
     cluster.does(change)
     row = cluster.state.tables.schedules["n"]
-    assert (row.payload, list(cluster.state.astray)) == (b"changed", ["n"])
+    assert (row.payload, list(cluster.state.needs_replan)) == (b"changed", ["n"])
     replan = c.ReplanSchedule("n", row.version, wrong_ms, NIGHT_MS, NIGHT_MS, "clock")
     assert cluster.does(replan, change) == [DONE, Rejected.STALE_FIRE]
-    assert (row.next_fire_ms, cluster.state.astray) == (NIGHT_MS, {})
+    assert (row.next_fire_ms, cluster.state.needs_replan) == (NIGHT_MS, {})

@@ -58,7 +58,7 @@ def facts(state: State) -> dict[int, Any]:
             due_ms(state, job),
             job.extra and (job.extra.unique_key, job.extra.unique_ttl_ms, job.extra.schedule_id),
             tables.job_keys.of(job.id), tables.job_keys.wants(job.id), tables.job_notes.of(job.id),
-            (turn := tables.turns.get(job.id)) and turn.locks,
+            (turn := tables.lock_queues.get(job.id)) and turn.locks,
             tables.dependents.open_of(job.id) if job.run_at_ms == lifecycle.FOR_JOBS_MS else (),
             tables.checkpoints.find(job.id), steps_of(state, job.id),
             {watcher.kind for watcher in tables.watched.of(job.id)} & {*FOLLOWING},

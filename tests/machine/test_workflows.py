@@ -173,4 +173,4 @@ def test_a_retry_forgets_what_the_failed_jobs_needed() -> None:
     (flow,) = state.tables.workflows.by_id.values()
     assert flow.state == lifecycle.COMPLETED
     tables = state.tables
-    assert not (len(tables.turns) or len(tables.job_keys) or len(tables.locks))
+    assert not (len(tables.lock_queues) or len(tables.job_keys) or len(tables.locks))

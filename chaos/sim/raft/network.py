@@ -280,7 +280,7 @@ class End:
         self._heard[peer] = self._fabric.loop.time()
         for message, blob in FrameDecoder().feed(frame):
             if isinstance(message, Hello):
-                link.lives[peer] = message.life or ""
+                link.lives[peer] = message.incarnation or ""
                 self._judge(link)
                 continue
             self._fabric.watcher.on_taken(self.life, peer, epoch, message)

@@ -178,7 +178,9 @@ class Dispatcher(Actor):
         leftovers."""
         before = self._jobs_in_flight
         taken_max = TAKEN_AT_ONCE if self._ready.room is None else LIMITED_AT_ONCE
-        jobs_max = ASSIGN_LOCKED_MAX if self._raft.state.tables.turns.by_job else ASSIGN_JOBS_MAX
+        jobs_max = (
+            ASSIGN_LOCKED_MAX if self._raft.state.tables.lock_queues.by_job else ASSIGN_JOBS_MAX
+        )
         while self._in_flight < ASSIGNING_MAX and self._jobs_in_flight < ASSIGNING_JOBS_MAX:
             alone = self._quarantine.share_out()
             found = self._placement.share_out(jobs_max) if self._ready.has_placed else []

@@ -69,7 +69,9 @@ class Replanner(Actor):
 
     async def receive(self, message: Any) -> None:
         try:
-            while self._raft.state.astray:  # Schedules that changed during a pass stay in this set.
+            while (
+                self._raft.state.needs_replan
+            ):  # Schedules that changed during a pass stay in this set.
                 await self._replan_after_setback()
             while (change := self._change()) is not None:
                 await self._follow(change)
@@ -109,9 +111,9 @@ class Replanner(Actor):
     async def _replan_after_setback(self) -> None:
         """Recompute the next occurrence of schedules that had advanced with the wrong time."""
         state, slices, found = self._raft.state, Slices(self._clock), 0
-        for schedule_id in list(state.astray):
+        for schedule_id in list(state.needs_replan):
             row = state.tables.schedules.get(schedule_id)
-            if row is None or schedule_id not in state.astray:
+            if row is None or schedule_id not in state.needs_replan:
                 continue
             known = (row.version, row.next_fire_ms)
             try:
@@ -123,7 +125,7 @@ class Replanner(Actor):
                     error,
                 )
                 following = None
-            if (row.version, row.next_fire_ms) == known and schedule_id in state.astray:
+            if (row.version, row.next_fire_ms) == known and schedule_id in state.needs_replan:
                 await self._propose(_replanning(row, following, TIME_REASON))
                 found += 1
         await self._await_proposals()

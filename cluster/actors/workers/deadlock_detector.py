@@ -223,7 +223,7 @@ class DeadlockSearch:
     def _before(self, job: Job) -> Iterator[Sequence[WaitTarget]]:
         """Yield the locks that must be free, or the jobs that must end, before this job can
         start."""
-        turn, locks = self._tables.turns.get(job.id), self._tables.locks
+        turn, locks = self._tables.lock_queues.get(job.id), self._tables.locks
         if turn is not None and turn.place:
             for name, n in turn.wants.items():
                 if not locks.has_room(name, n):

@@ -345,7 +345,9 @@ def _answer(
 def has_holds(services: Services, view: JobView) -> bool:
     """Returns whether the running job holds a lock, key or limit that other jobs may wait for."""
     state = services.raft.state
-    is_alone = state.tables.turns.get(view.id) is None and view.id not in state.tables.job_keys.jobs
+    is_alone = (
+        state.tables.lock_queues.get(view.id) is None and view.id not in state.tables.job_keys.jobs
+    )
     return not is_alone or wait_reasons.takes_place(state, view)
 
 

@@ -86,7 +86,7 @@ def regions_view(services: Services) -> RegionsView | None:
         lease_seconds=layout.lease_ms / 1000 or None,
         failovers=[*map(failover_view, layout.foundings)],
         successor=layout.successor or None,
-        incarnation=services.raft.consensus.members().life or None,
+        incarnation=services.raft.consensus.members().incarnation or None,
     )
 
 

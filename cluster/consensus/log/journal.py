@@ -229,7 +229,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     def is_blank(self) -> bool:
         """True if the log has only no-ops and configurations, and no committed incarnation id (see
         `incarnation.py`). No acknowledged write depends on such a log."""
-        if self._roster is not None and self._roster.life:
+        if self._roster is not None and self._roster.incarnation:
             return False
         commands = (_kind_of(entry[0]) for entry in self._log[1:])
         return all(command == NO_OP or command[:1] == CONFIG for command in commands)

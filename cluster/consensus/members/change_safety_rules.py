@@ -100,7 +100,7 @@ class Membership(RaftComponent):
         if not roster.is_unsettled or not self._may_change() or self._is_changing():
             return
         folders, incarnation = self._unbound(), self._choose_incarnation()
-        if folders or incarnation != roster.current.life:
+        if folders or incarnation != roster.current.incarnation:
             self._enter(binding(roster.current, folders, incarnation), _ignore)
             return
         for member in roster.current.members:
@@ -112,13 +112,13 @@ class Membership(RaftComponent):
     @property
     def is_naming(self) -> bool:
         """True until the incarnation id is committed. No proposal may enter the log before that."""
-        return not self._roster.life and bool(self._network.folder(self._config.node_id))
+        return not self._roster.incarnation and bool(self._network.folder(self._config.node_id))
 
     def _choose_incarnation(self) -> str:
         """Choose the incarnation id. The first leader of a new cluster generates it and never
         adopts a peer's. A leader whose state comes from an earlier release takes the id that a peer
         reports, or else derives it from the folder ids."""
-        known = self._roster.current.life
+        known = self._roster.current.incarnation
         if known or not self.is_naming:
             return known
         if self._roster.log_incarnation != UNNAMED:

@@ -22,16 +22,16 @@ class Roster:
     def __init__(self, node_id: str, base: MemberList, base_index: int) -> None:
         self._node_id = node_id
         self._log = [(base_index, base)]  # Oldest first; the first is never reverted.
-        self.life = ""  # The incarnation id, once it is known to be committed.
+        self.incarnation = ""  # The incarnation id, once it is known to be committed.
         self._is_unnamed = False
         self.on_change: Callable[[], None] = lambda: None
         self._derive()
 
     def _derive(self) -> None:
         self.index, self.current = self._log[-1]
-        self.life = self.life or self._log[0][1].life
+        self.incarnation = self.incarnation or self._log[0][1].incarnation
         # The incarnation id is in the log but may still be reverted.
-        self.is_incarnation_uncommitted = bool(self.current.life) and not self.life
+        self.is_incarnation_uncommitted = bool(self.current.incarnation) and not self.incarnation
         self.log_incarnation = self.current.log_incarnation
         voters = self.current.voters
         self.voters = tuple(peer for peer in voters if peer != self._node_id)
@@ -39,7 +39,7 @@ class Roster:
         self.learners = tuple(peer for peer in self.others if peer not in self.voters)
         self.is_voter = self._node_id in voters
         # The leader still has to set the incarnation id, bind a folder or promote a member.
-        self.is_unsettled = not self.current.life or any(
+        self.is_unsettled = not self.current.incarnation or any(
             m.standing == "joining" or not m.folder for m in self.current.members
         )
         self.is_alone = voters == (self._node_id,)
@@ -61,7 +61,7 @@ class Roster:
     @property
     def reported_incarnation(self) -> str:
         """The incarnation id that this node reports to its peers."""
-        return self.life or (UNNAMED if self._is_unnamed else "")
+        return self.incarnation or (UNNAMED if self._is_unnamed else "")
 
     def refusal(
         self, applied: int, node_id: str, folder: str, incarnation: str | None = None
@@ -74,7 +74,7 @@ class Roster:
         retries.
         """
         if are_different_incarnations(
-            self.life, incarnation, is_bound=self.current.has_bound(node_id, folder)
+            self.incarnation, incarnation, is_bound=self.current.has_bound(node_id, folder)
         ):
             return OTHER_INCARNATION
         settled = self.at(applied).refusal(node_id, folder)
@@ -90,7 +90,7 @@ class Roster:
     def is_foreign(self, log_incarnation: str | None) -> bool:
         """Return whether a log belongs to another incarnation, so that its node cannot lead this
         one."""
-        return bool(self.life) and log_incarnation not in (None, UNNAMED, self.life)
+        return bool(self.incarnation) and log_incarnation not in (None, UNNAMED, self.incarnation)
 
     def expects_this(self, folder: str, *, joins: bool) -> bool:
         """Return whether this node has been, or is waiting to be, added with this folder.
@@ -108,18 +108,20 @@ class Roster:
 
     def recovered(self) -> None:
         """Finish start-up, after all configurations in the journal have been replayed."""
-        self._is_unnamed = any(members.epoch and not members.life for _, members in self._log)
+        self._is_unnamed = any(
+            members.epoch and not members.incarnation for _, members in self._log
+        )
 
     def appended(self, index: int, members: MemberList) -> None:
         if self.is_incarnation_uncommitted:
-            self.life = self.current.life
+            self.incarnation = self.current.incarnation
         self._log.append((index, members.following(self.current)))
         self._changed()
 
     def mark_incarnation_committed(self) -> None:
         """Mark the incarnation id as committed, as shown by a later entry or the leader's commit
         index."""
-        self.life = self.current.life
+        self.incarnation = self.current.incarnation
         self._changed()
 
     def cut_from(self, first: int) -> None:

@@ -1,7 +1,5 @@
 """Incarnation ids, which distinguish unrelated logs that share a cluster id.
 
-Messages and stored records keep the id in a field that is named `life`.
-
 A backup can be restored twice, and a cluster can be restarted with empty folders. The members,
 secret and cluster id are then the same as before, but the log is different. The first leader
 therefore generates a random incarnation id and replicates it in the log. A folder that has never

@@ -39,15 +39,15 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 class MemberList(msgspec.Struct, frozen=True, array_like=True):
     """One Raft configuration.
 
-    `epoch` counts the changes. `removed` holds (node id, folder id) pairs, newest last. `life`
-    is the incarnation id; it is "" before the first leader, or if an earlier release wrote the
-    entry. `layout` is None in a cluster that has never had regions.
+    `epoch` counts the changes. `removed` holds (node id, folder id) pairs, newest last.
+    `incarnation` is the incarnation id; it is "" before the first leader, or if an earlier release
+    wrote the entry. `layout` is None in a cluster that has never had regions.
     """
 
     epoch: int
     members: tuple[Member, ...]
     removed: tuple[tuple[str, str], ...] = ()
-    life: str = ""
+    incarnation: str = ""
     layout: Layout | None = None
 
     @property
@@ -58,7 +58,7 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
     def log_incarnation(self) -> str:
         """The incarnation of a log that ends with this configuration, or "" before its first
         leader."""
-        return self.life or (UNNAMED if self.epoch else "")
+        return self.incarnation or (UNNAMED if self.epoch else "")
 
     @property
     def incarnation_from_folders(self) -> str:
@@ -95,7 +95,11 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
 
     def following(self, before: MemberList) -> MemberList:
         """Carry over the previous incarnation id, which earlier releases omit from a change."""
-        return self if self.life else msgspec.structs.replace(self, life=before.life)
+        return (
+            self
+            if self.incarnation
+            else msgspec.structs.replace(self, incarnation=before.incarnation)
+        )
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -177,7 +181,7 @@ def removing(old: MemberList, node_id: str) -> MemberList:
     if member.folder:
         removed = (*removed, (member.id, member.folder))[-REMOVED_KEPT:]
     rest = tuple(other for other in old.members if other.id != node_id)
-    return MemberList(old.epoch + 1, rest, removed, old.life, _layout_of(old, rest))
+    return MemberList(old.epoch + 1, rest, removed, old.incarnation, _layout_of(old, rest))
 
 
 def _without_rival(old: MemberList, node_id: str) -> MemberList:
@@ -234,7 +238,7 @@ def binding(old: MemberList, folders: Mapping[str, str], incarnation: str = "") 
     """Return the configuration with members bound to their data folders, and with the incarnation
     id set if it was missing. The voters do not change."""
     new = _replacing(old, {node_id: (None, folder) for node_id, folder in folders.items()})
-    return msgspec.structs.replace(new, life=old.life or incarnation)
+    return msgspec.structs.replace(new, incarnation=old.incarnation or incarnation)
 
 
 def is_single_step(old: MemberList, new: MemberList) -> bool:
@@ -258,4 +262,4 @@ def _replacing(
 
 def _next(old: MemberList, members: Iterable[Member]) -> MemberList:
     ordered = tuple(sorted(members, key=lambda member: member.id))
-    return MemberList(old.epoch + 1, ordered, old.removed, old.life, old.layout)
+    return MemberList(old.epoch + 1, ordered, old.removed, old.incarnation, old.layout)

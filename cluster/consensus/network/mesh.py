@@ -269,7 +269,7 @@ class Mesh:
 
     def incarnation_of(self, peer: str) -> str | None:
         link = self._links.get(peer)
-        return link.hello.life if link is not None and link.hello is not None else None
+        return link.hello.incarnation if link is not None and link.hello is not None else None
 
     def announce_incarnation(self, incarnation: str) -> None:
         self._incarnation = incarnation
@@ -352,7 +352,7 @@ class Mesh:
             return "other_cluster" if hello.cluster_id else "introduction"
         if hello.node_id == self.node_id:
             return "this_node_itself" if hello.boot_id == self._boot_id else "same_id_twice"
-        if refusal := self.reason_to_refuse(hello.node_id, hello.folder_id, hello.life):
+        if refusal := self.reason_to_refuse(hello.node_id, hello.folder_id, hello.incarnation):
             return refusal
         if link.dialed not in (None, hello.node_id):
             return "wrong_member"

@@ -44,7 +44,7 @@ class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
     boot_id: bytes
     meta: dict[str, str]
     # The incarnation id (see `incarnation.py`); None from an earlier release.
-    life: str | None = None
+    incarnation: str | None = None
 
 
 class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):
@@ -54,8 +54,8 @@ class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):
 class Append(msgspec.Struct, tag=3, array_like=True, frozen=True):
     """Raft's AppendEntries, for entries after (prev_index, prev_term). A heartbeat has none.
 
-    In this and the following messages, `life` is the incarnation id in the sender's log, committed
-    or not (see `MemberList.log_incarnation`). It is None from an earlier release.
+    In this and the following messages, `incarnation` is the incarnation id in the sender's log,
+    committed or not (see `MemberList.log_incarnation`). It is None from an earlier release.
     """
 
     term: Natural
@@ -64,7 +64,7 @@ class Append(msgspec.Struct, tag=3, array_like=True, frozen=True):
     prev_index: Natural
     prev_term: Natural
     count: Natural
-    life: str | None = None
+    incarnation: str | None = None
 
 
 class AppendReply(msgspec.Struct, tag=4, array_like=True, frozen=True):
@@ -83,7 +83,7 @@ class RequestVote(msgspec.Struct, tag=5, array_like=True, frozen=True):
     last_index: Natural
     last_term: Natural
     transfer: bool
-    life: str | None = None
+    incarnation: str | None = None
 
 
 class VoteReply(msgspec.Struct, tag=6, array_like=True, frozen=True):
@@ -95,7 +95,7 @@ class PreVote(msgspec.Struct, tag=7, array_like=True, frozen=True):
     last_index: Natural
     last_term: Natural
     round: Natural
-    life: str | None = None
+    incarnation: str | None = None
 
 
 class PreVoteReply(msgspec.Struct, tag=8, array_like=True, frozen=True):

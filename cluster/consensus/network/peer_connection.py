@@ -135,7 +135,7 @@ class Link(asyncio.Protocol):
     def greet(self) -> None:
         """Send this node's `Hello`."""
         hello = self._mesh.hello()
-        self.announced_incarnation = hello.life
+        self.announced_incarnation = hello.incarnation
         self.send(hello)
 
     def _greet(self, data: bytes) -> None:
@@ -196,7 +196,7 @@ class Link(asyncio.Protocol):
     def _handle_repeated_hello(self, hello: Hello) -> None:
         """Handle a repeated `Hello`, in which only the peer's incarnation id may have changed."""
         assert self.hello is not None
-        self.hello = msgspec.structs.replace(self.hello, life=hello.life)
+        self.hello = msgspec.structs.replace(self.hello, incarnation=hello.incarnation)
         self._mesh.revalidate_peers()
 
     def announce_incarnation(self, incarnation: str) -> None:
@@ -205,7 +205,7 @@ class Link(asyncio.Protocol):
         if (
             self.announced_incarnation != incarnation
             and self.hello is not None
-            and self.hello.life is not None
+            and self.hello.incarnation is not None
         ):
             self.greet()
 

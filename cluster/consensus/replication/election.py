@@ -153,7 +153,7 @@ class Election(RaftComponent):
         granted = (
             message.term > term
             and not self.is_sticky()
-            and not self._roster.is_foreign(message.life)
+            and not self._roster.is_foreign(message.incarnation)
             and log_is_current(*self._end_of(peer, message), *self._own_end)
         )
         if granted:
@@ -172,7 +172,7 @@ class Election(RaftComponent):
         A blank log loses to a log with a committed incarnation id, whatever its terms. Otherwise
         neither node could be elected.
         """
-        end, incarnation = (message.last_term, message.last_index), message.life
+        end, incarnation = (message.last_term, message.last_index), message.incarnation
         has_past = (
             incarnation
             and is_named(incarnation)
@@ -223,7 +223,7 @@ class Election(RaftComponent):
             if self._guards.on("c3_higher_term"):
                 self._send_queue.send_when_durable(peer, HigherTerm(engine.term))
             return
-        if self._roster.is_foreign(message.life):
+        if self._roster.is_foreign(message.incarnation):
             self._counters.dropped["vote_of_other_life"] += 1
             return
         if message.term == engine.term and engine.role() is Role.CANDIDATE:

@@ -58,7 +58,7 @@ class Acceptor:
         self._whole_terms = self.guards.on("c7_whole_term")
 
     def on_append(self, peer: str, message: Append, blob: Part) -> None:
-        if self.roster.is_foreign(message.life):
+        if self.roster.is_foreign(message.incarnation):
             self.counters.dropped["append_of_other_life"] += 1
             return
         if not self._is_from_leader(peer, message.term):
@@ -135,8 +135,10 @@ class Acceptor:
         return True
 
     def _plan(self, message: Append, entries: list[Entry]) -> AppendPlan:
-        is_same_incarnation = is_named(message.life) and message.life == self.roster.log_incarnation
-        if message.life is not None and not is_same_incarnation and self.journal.is_blank:
+        is_same_incarnation = (
+            is_named(message.incarnation) and message.incarnation == self.roster.log_incarnation
+        )
+        if message.incarnation is not None and not is_same_incarnation and self.journal.is_blank:
             return self._plan_from_beginning(message, entries)
         return self._plan_by_terms(message, entries)
 

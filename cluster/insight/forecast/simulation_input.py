@@ -123,7 +123,7 @@ class _Reader:
         keyed = tables.job_keys
         matters = bool(tables.limits.keys or tables.breakers.open or keyed.placed)
         self._keyed = keyed.jobs if matters else {}
-        self._locks_by_job = tables.turns.by_job
+        self._locks_by_job = tables.lock_queues.by_job
         self._mix = JobMix()
         self.lots: list[JobCohort] = []
         self.due: Counter[str] = Counter()

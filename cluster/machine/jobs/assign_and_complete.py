@@ -37,7 +37,7 @@ def assign_in_steps(state: State, command: AssignJobs, effects: Effects) -> Resu
     """Assign jobs, and yield to the event loop whenever the batch has assigned many."""
     assigned, before = effects.jobs_assigned, len(effects.jobs_assigned)
     answer = assign_jobs(state, command, effects)
-    at_once = LOCKED_AT_ONCE if state.tables.turns.by_job else AT_ONCE
+    at_once = LOCKED_AT_ONCE if state.tables.lock_queues.by_job else AT_ONCE
     return answer if len(assigned) // at_once == before // at_once else _with_pause(answer)
 
 

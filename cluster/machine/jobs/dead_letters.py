@@ -404,7 +404,7 @@ def forget_dead(state: State, job_id: int) -> DeadJob | None:
         tables.functions.drop(job_id)
         tables.callers.let_go(job_id)
         retire_mailbox(state, job_id)
-        tables.turns.forget(job_id)
+        tables.lock_queues.forget(job_id)
     return gone
 
 

@@ -59,7 +59,7 @@ def add_gate_facts(state: State, found: list[JobView], *, also_waiting: bool = F
         if (row := spending.get(view.id)) is not None:
             view.spent, view.uses = row.spent, row.uses
         if view.run_at_ms == lifecycle.FOR_JOBS_MS:
-            turn = state.tables.turns.get(view.id)
+            turn = state.tables.lock_queues.get(view.id)
             view.needs_lock = turn is not None and turn.place > 0
         elif view.state == lifecycle.RETRYING:
             view.is_away = state.tables.functions.is_away(view.id, view.attempt)

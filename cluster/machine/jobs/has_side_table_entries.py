@@ -17,7 +17,7 @@ def has_any(rows: Mapping[int, object], job_ids: Collection[int]) -> bool:
 def have_side_data(tables: Tables, job_ids: Collection[int], *, keys: bool = True) -> bool:
     """Return whether any of these jobs has side-table entries that must be removed when it ends."""
     return (
-        has_any(tables.turns.by_job, job_ids)
+        has_any(tables.lock_queues.by_job, job_ids)
         or (keys and has_any(tables.job_keys.jobs, job_ids))
         or has_any(tables.job_notes.by_job, job_ids)
         or has_any(tables.spending, job_ids)

@@ -31,7 +31,7 @@ KEYED_LANES, PLACED_LANES = 8, 64
 
 def start(state: State, job: Job, effects: Effects) -> None:
     """Take the locks of a job that was just assigned."""
-    lock_queues = state.tables.turns
+    lock_queues = state.tables.lock_queues
     row = lock_queues.get(job.id)
     if row is None:
         return
@@ -44,7 +44,7 @@ def start(state: State, job: Job, effects: Effects) -> None:
 def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
     """After a command, release the locks of ended attempts and queue the newly ready jobs for
     theirs."""
-    lock_queues = state.tables.turns
+    lock_queues = state.tables.lock_queues
     changed, state.locks_changed = state.locks_changed, {}
     attempts, state.attempts_ended = state.attempts_ended, []
     stopping = state.tables.stopping.by_job
@@ -82,7 +82,7 @@ def _give_back_all(
     state: State, job_ids: Iterable[int], changed: dict[str, None], effects: Effects
 ) -> Steps[None]:
     """Release the locks of these jobs' ended attempts, and add the lock names to `changed`."""
-    lock_queues = state.tables.turns
+    lock_queues = state.tables.lock_queues
     for number, job_id in enumerate(job_ids, 1):
         if not number % LINED_UP_AT_ONCE:
             yield
@@ -97,7 +97,7 @@ def _give_back_all(
 def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
     """Move queued jobs whose keys are now known into their separate wait queues, keeping their
     positions. Adds their lock names to `changed`."""
-    lock_queues = state.tables.turns
+    lock_queues = state.tables.lock_queues
     job_ids, state.lanes_changed = state.lanes_changed, ()
     for number, job_id in enumerate(job_ids, 1):
         if not number % LINED_UP_AT_ONCE:
@@ -131,7 +131,7 @@ def _lane_suffix(state: State, job: Job) -> str:
 def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
     """For the first job of each wait queue of these locks, make it ready if it may start, or park
     it."""
-    lock_queues, left, seen = state.tables.turns, deque(names), 0
+    lock_queues, left, seen = state.tables.lock_queues, deque(names), 0
     while left:
         for job_id in lock_queues.firsts(left.popleft()):
             seen += 1
@@ -151,7 +151,7 @@ def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]
 
 
 def _may_start(state: State, job_id: int) -> bool:
-    lock_queues = state.tables.turns
+    lock_queues = state.tables.lock_queues
     row = lock_queues.get(job_id)
     assert row is not None
     if not (_are_free(state, row) and lock_queues.is_first(row)):

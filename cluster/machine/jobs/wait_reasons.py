@@ -74,6 +74,6 @@ def soonest_ms(state: State, view: JobView, before: int) -> int:
 
 def taken_locks(state: State, job_id: int) -> list[Lock]:
     """Return the locks that the job needs and that have too few free places."""
-    turn, locks = state.tables.turns.get(job_id), state.tables.locks
+    turn, locks = state.tables.lock_queues.get(job_id), state.tables.locks
     wants = turn.wants.items() if turn is not None else ()
     return [locks.by_name[name] for name, places in wants if not locks.has_room(name, places)]

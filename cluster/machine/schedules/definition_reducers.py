@@ -69,7 +69,7 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         state.next_schedule_id += 1
     row = _row(state, command, schedule_id)
     row.accounted_ms = _accounted_ms(state, command, old, row)
-    needs_replan = schedule_id in state.astray
+    needs_replan = schedule_id in state.needs_replan
     if old is not None:
         _drop_due(state, row, old, effects)
         _inherit(state, row, old)
@@ -88,7 +88,9 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         record(state, row, effects, "paused", reason=command.note)
     _start(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
     if needs_replan and not row.paused and row.ended != MAX_EXECUTIONS:
-        state.astray[schedule_id] = None  # The next occurrence was computed with a wrong clock.
+        state.needs_replan[schedule_id] = (
+            None  # The next occurrence was computed with a wrong clock.
+        )
     if state.level < REPAIRS:
         return Scheduled(schedule_id)
     return Versioned(schedule_id, row.version)

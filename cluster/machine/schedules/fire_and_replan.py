@@ -156,7 +156,7 @@ def replan_schedule(state: State, command: ReplanSchedule, effects: Effects) -> 
     if row.next_fire_ms != command.expected_fire_ms or not is_next:
         return Rejected.STALE_FIRE
     row.accounted_ms = accounted_ms
-    state.astray.pop(row.id, None)
+    state.needs_replan.pop(row.id, None)
     record_missed(state, row, command.missed, effects)
     record(
         state, row, effects, "replanned",

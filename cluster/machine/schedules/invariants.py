@@ -18,7 +18,7 @@ def check_schedules(state: State) -> None:
     assert not state.runs_ended and not state.schedules_freed, "ended runs were not recorded"
     _check_runs(state)
     _check_calendars(state)
-    assert state.astray.keys() <= set(state.tables.schedules), (
+    assert state.needs_replan.keys() <= set(state.tables.schedules), (
         "a deleted schedule awaits replanning"
     )
     linked = {row.schedule_id for row in state.tables.schedule_links.rows()}
@@ -74,7 +74,9 @@ def _check_plan(state: State, row: ScheduleRow) -> None:
         assert row.next_nominal_ms > row.accounted_ms, f"{name}: would be launched again"
     assert (row.ended == MAX_EXECUTIONS) == is_used_up(row), f"{name}: ended {row.ended!r}"
     assert row.version > 0, f"{name}: no version"
-    assert row.id not in state.astray or not row.paused, f"{name}: paused but awaits replanning"
+    assert row.id not in state.needs_replan or not row.paused, (
+        f"{name}: paused but awaits replanning"
+    )
     ahead = row.ran_ahead
     assert ahead is None or list(ahead) == sorted(ahead), f"{name}: ran_ahead is not sorted"
 

@@ -145,7 +145,7 @@ def unplan(state: State, row: ScheduleRow) -> None:
         state.timers.drop(row.timer)
         row.timer = None
     state.due_schedules.pop(row.id, None)
-    state.astray.pop(row.id, None)
+    state.needs_replan.pop(row.id, None)
     row.next_fire_ms = row.next_nominal_ms = 0
 
 

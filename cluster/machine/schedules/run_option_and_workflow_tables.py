@@ -105,7 +105,7 @@ def follow(state: State, schedule_id: str, job_id: int) -> None:
     if row.needs is not None and row.needs.notes:
         state.tables.job_notes.put(job_id, row.needs.notes)
     if row.needs is not None and row.needs.locks:
-        state.tables.turns.add(job_id, row.needs.locks)
+        state.tables.lock_queues.add(job_id, row.needs.locks)
     if row.on_success or row.on_failure:
         state.tables.callbacks.put(Callbacks(job_id, 1, 1, row.on_success, row.on_failure))
 

@@ -70,7 +70,7 @@ class ScheduleEntry(Struct, array_like=True, gc=False):
     manual: list[ManualRun]
     backfills: list[BackfillEntry]
     ran_ahead: list[int] = []
-    astray: bool = False
+    needs_replan: bool = False
     starts: dict[int, int] | None = None
     backfill_runs: dict[int, BackfillRuns] = {}  # by backfill id
     zones: dict[int, str] | None = None

@@ -87,7 +87,7 @@ def _job_links(tables: Tables) -> Iterator[Link]:
         jobs = queues_of(tables, range(row.first, row.first + row.count))
         follow_ups = _callback_names(row.on_success, row.on_failure)
         yield f"a follow-up of job {row.first}", chain(jobs, follow_ups)
-    for turn in tables.turns.rows():
+    for turn in tables.lock_queues.rows():
         yield f"a lock of job {turn.job_id}", chain(queues_of(tables, [turn.job_id]), turn.locks)
 
 

@@ -155,8 +155,8 @@ class Removal:
             tables.checkpoints.drop(job_id)
         if job_id in tables.functions.by_job:
             tables.functions.drop(job_id)
-        if job_id in tables.turns.by_job:
-            tables.turns.forget(job_id)
+        if job_id in tables.lock_queues.by_job:
+            tables.lock_queues.forget(job_id)
 
     def workers(self) -> Iterator[None]:
         tables = self._tables

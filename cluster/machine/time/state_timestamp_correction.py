@@ -241,8 +241,8 @@ def set_time_back(state: State, command: SetTimeBack, effects: Effects) -> Resul
 # -- schedule set back -----------------------------------------------------------------------------
 # Adjusts schedules when time is set back, so that occurrences that ran early do not run again.
 #
-# The leader recomputes the next occurrences (`State.astray`), because the state machine does not
-# evaluate plans.
+# The leader recomputes the next occurrences (`State.needs_replan`), because the state machine does
+# not evaluate plans.
 
 KEPT_MS = 31 * 86_400_000
 SPANS_MAX = 1_000  # the earliest are kept; only waiting backfills produce this many
@@ -257,7 +257,7 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
         row.accounted_ms = resumed_ms
         row.last_nominal_ms = min(row.last_nominal_ms, resumed_ms)
         if not row.paused and (row.next_fire_ms or row.ended == EXHAUSTED):
-            state.astray[row.id] = None
+            state.needs_replan[row.id] = None
         _forget_waiting(row, resumed_ms)
     if row.changed_ms > shift.to_ms:
         row.plan = _anchored(row.plan, shift)

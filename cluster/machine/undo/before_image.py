@@ -174,7 +174,7 @@ def _add_needs(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> 
     tables = state.tables
     for letter in letters:
         job_id = letter.job.id
-        turn, row = tables.turns.get(job_id), tables.job_keys.jobs.get(job_id)
+        turn, row = tables.lock_queues.get(job_id), tables.job_keys.jobs.get(job_id)
         notes = tables.job_notes.of(job_id)
         if turn is not None or row is not None or notes:
             locks = turn.locks if turn is not None else ()

@@ -290,7 +290,7 @@ def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None
             tables.job_keys.put(job_id, needs.keys)
         tables.job_notes.put(job_id, needs.notes)
         if needs.locks:
-            tables.turns.add(job_id, needs.locks)
+            tables.lock_queues.add(job_id, needs.locks)
     if (spent := before_image.spent.get(job_id)) is not None:
         tables.spending[job_id] = spent
     if (checkpoint := side_data.checkpoints.get(job_id)) is not None:
@@ -360,7 +360,7 @@ def _revert_replay(
     tables.checkpoints.drop(job_id)
     tables.functions.drop(job_id)
     tables.job_notes.take(job_id)
-    tables.turns.forget(job_id)
+    tables.lock_queues.forget(job_id)
     tables.dead.add(letter)
     _restore_side_tables(state, job_id, side_data._replace(callbacks={}))
     _report_dead_again(state, letter, effects)

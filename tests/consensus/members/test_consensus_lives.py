@@ -124,7 +124,7 @@ async def test_a_restored_node_that_never_met_a_leader_takes_any_life(tmp_path: 
         await start(cluster, 0)
         await commit(cluster.nodes, b"with it")
         assert await cluster.all_equal() == [b"backup", b"without it", b"with it"]
-        lives = {node.consensus.members().life for node in cluster.nodes}
+        lives = {node.consensus.members().incarnation for node in cluster.nodes}
         assert len(lives) == 1 and "" not in lives
 
 
@@ -336,7 +336,7 @@ def test_a_name_that_was_not_committed_gives_way_to_the_next_leaders(
     other = binding(FIRST, {"b:1": "fb"}, "two")
     world.connect("b:1")
     world.append("b:1", 2, (2, 1), (NO_OP, 3, 2), (config_entry(other), 4, 2), commit=2)
-    assert (world.core.roster.current.life, world.network.told_life) == ("two", "")
+    assert (world.core.roster.current.incarnation, world.network.told_life) == ("two", "")
     world.append("b:1", 2, (4, 2), (PROPOSAL, 5, 2), commit=4)
     assert world.network.told_life == "two"
     assert world.core.reason_to_refuse("c:1", "fc", "one") == "other_life"
@@ -361,7 +361,7 @@ def test_a_leader_takes_nothing_before_the_life_has_its_name(
     world.acknowledge("b:1", 3)
     world.acknowledge("b:1", 4)
     assert world.machine.entries == [b"job"] and len(answers) == 1
-    assert world.network.told_life == world.core.roster.current.life != ""
+    assert world.network.told_life == world.core.roster.current.incarnation != ""
 
 
 def test_a_leader_of_an_unnamed_life_takes_the_name_that_others_know(
@@ -372,7 +372,7 @@ def test_a_leader_of_an_unnamed_life_takes_the_name_that_others_know(
     world.network.lives = {"b:1": UNNAMED, "c:1": "known"}
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)
-    assert world.core.roster.current.life == "known"
+    assert world.core.roster.current.incarnation == "known"
 
 
 def test_a_life_that_an_earlier_release_forgot_gets_its_name_again(
@@ -389,7 +389,7 @@ def test_a_life_that_an_earlier_release_forgot_gets_its_name_again(
         world.network.lives = {"b:1": None, "c:1": UNNAMED if names else None}
         world.win_election("b:1")
         world.acknowledge("b:1", world.journal.last_index)
-        names.append(world.core.roster.current.life)
+        names.append(world.core.roster.current.incarnation)
     assert names[0] == names[1] != ""
     assert (
         binding(FIRST, {**FOLDERS, "a:1": "of another life"}).incarnation_from_folders != names[0]
@@ -401,7 +401,7 @@ def test_members_of_an_earlier_release_leave_the_name_out_and_it_stays(
 ) -> None:
     entries = log_of(config_entry(NAMED), PROPOSAL, UNNAMED_ENTRY)
     world = World(monkeypatch, tmp_path, entries=entries, term=1)
-    assert world.core.roster.current.life == world.network.told_life == "one"
+    assert world.core.roster.current.incarnation == world.network.told_life == "one"
     assert world.core.roster.current.find("c:1") is not None
 
 
@@ -456,9 +456,9 @@ def test_earlier_releases_read_what_this_one_says() -> None:
 
     old = OldHello(2, b"c", "a:1", "fa", b"b", {})
     new = msgspec.msgpack.decode(msgspec.msgpack.encode(old), type=Hello)
-    assert new.life is None
-    said = msgspec.msgpack.encode(msgspec.structs.replace(new, life="one"))
+    assert new.incarnation is None
+    said = msgspec.msgpack.encode(msgspec.structs.replace(new, incarnation="one"))
     assert msgspec.msgpack.decode(said, type=OldHello) == old
     members = msgspec.msgpack.decode(config_entry(NAMED)[1:], type=OldMembers)
     assert (members.epoch, len(members.members)) == (1, 3)
-    assert msgspec.msgpack.decode(UNNAMED_ENTRY[1:], type=MemberList).life == ""
+    assert msgspec.msgpack.decode(UNNAMED_ENTRY[1:], type=MemberList).incarnation == ""

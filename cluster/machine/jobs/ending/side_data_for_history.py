@@ -33,7 +33,7 @@ def take_notes(tables: Tables, finished: list[Finished], count: int) -> None:
 
 
 def needs_of(tables: Tables, job_id: int) -> Needs | KeyRow | None:
-    turn, row = tables.turns.get(job_id), tables.job_keys.jobs.get(job_id)
+    turn, row = tables.lock_queues.get(job_id), tables.job_keys.jobs.get(job_id)
     if turn is None:
         return row
     return Needs(turn.locks, None if row is None else row.keys)
@@ -41,6 +41,6 @@ def needs_of(tables: Tables, job_id: int) -> Needs | KeyRow | None:
 
 def finder(tables: Tables) -> Callable[[int], Needs | KeyRow | None] | None:
     """Return a function that looks up a job's keys and locks, or None if no job has any."""
-    if tables.turns.by_job:
+    if tables.lock_queues.by_job:
         return partial(needs_of, tables)
     return tables.job_keys.jobs.get if tables.job_keys.jobs else None

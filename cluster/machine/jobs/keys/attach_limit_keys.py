@@ -52,7 +52,7 @@ def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> St
         return False
     end = submitted.first + submitted.count
     new = range(submitted.first, end)
-    if state.tables.turns.by_job:
+    if state.tables.lock_queues.by_job:
         state.lanes_changed = new
     if submitted.ids is None and len(rows) == len(new) and state.tables.jobs.holds_all(new):
         given = [row for row in rows if row is not None]

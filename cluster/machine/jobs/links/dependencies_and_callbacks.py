@@ -134,7 +134,7 @@ def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> Non
         row = Callbacks(first, count, count, group.on_success, group.on_failure)
         state.tables.callbacks.put(row)
     for job_id in ids if group.locks else ():
-        state.tables.turns.add(job_id, group.locks)
+        state.tables.lock_queues.add(job_id, group.locks)
     if not (group.depends_on or group.locks):
         return
     live, table = state.tables.jobs, state.tables.dependents
@@ -271,7 +271,7 @@ def _give_needs(state: State, job_id: int, needs: Needs) -> None:
     if needs.notes:
         state.tables.job_notes.put(job_id, needs.notes)
     if needs.locks:
-        state.tables.turns.add(job_id, needs.locks)
+        state.tables.lock_queues.add(job_id, needs.locks)
 
 
 # -- callbacks -----------------------------------------------------------------------------------

@@ -68,10 +68,10 @@ def respec(state: State, job: Job, spec: JobSpec) -> None:
     job.kind.jobs += 1
     tables.count(job, job.state, +1)
     tables.release_spec(old)
-    turn = tables.turns.get(job.id)
+    turn = tables.lock_queues.get(job.id)
     if turn is not None and turn.place:
-        tables.turns.leave(job.id)
-        tables.turns.join(job.id, (*job.kind.lane, spec.priority), state.next_job_id)
+        tables.lock_queues.leave(job.id)
+        tables.lock_queues.join(job.id, (*job.kind.lane, spec.priority), state.next_job_id)
         state.next_job_id += 1  # the position in the lock wait queue uses up a job id
         for name in turn.wants:
             state.lock_changed(name)

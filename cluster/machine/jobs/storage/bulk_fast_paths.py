@@ -182,7 +182,7 @@ def _complete_rows(
     rows.drop(ids)
     for job in jobs:
         job.state = lifecycle.COMPLETED
-    have_needs = has_any(tables.turns.by_job, own) or has_any(tables.job_keys.jobs, own)
+    have_needs = has_any(tables.lock_queues.by_job, own) or has_any(tables.job_keys.jobs, own)
     needs_of = finder(tables) if have_needs else None
     logs, is_paid = command.logs, bool(tables.workers.rates)
     ended = effects.jobs_finished

@@ -55,7 +55,7 @@ def start_all(
         ):
             _start(state, job, holders[at], watch)
             effects.jobs_assigned.append(job)
-            if state.tables.turns.by_job:
+            if state.tables.lock_queues.by_job:
                 lock_handover.start(state, job, effects)
         else:
             refused.append(ids[at])
