@@ -79,4 +79,4 @@ async def fill(node: Node, share: float = 1.0) -> None:
         numbers = range(start, min(start + AT_ONCE, int(QUEUES * share)))
         jobs = SubmitJobs([JobGroup(JobSpec("placed"), [b"null"] * len(numbers))])
         keys = KeyJobs([KeySet((), _wants(n)) for n in numbers], [*range(1, len(numbers) + 1)])
-        await node.services.submissions.submit_alone(jobs, keys)
+        await node.services.submissions.submit_command(jobs, keys)

@@ -1,6 +1,6 @@
 """A leader and its workers in one process, in virtual time: what the leader spends on them.
 
-Real: the machine, `RaftState`, proposer, registry, dispatcher, detector, timekeeper, archivist,
+Real: the machine, `RaftState`, proposer, registry, dispatcher, detector, timekeeper, recorder,
 ready queues, metrics, live board, waiters, and the frames of the worker stream in both directions.
 Not there: sockets, disks, followers and the history's thread. The log commits everything `COMMIT_S`
 after it was proposed. Time jumps to the next timer, so CPU seconds per virtual second is the load.
@@ -22,7 +22,7 @@ from typing import Any, cast
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.history.archivist import Archivist
+from cluster.actors.history.recorder import HistoryRecorder
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.result_waiters import Waiters
 from cluster.actors.supervisor import Supervisor
@@ -32,7 +32,7 @@ from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.output_limits import Outputs
 from cluster.api.workers import frame_codec
-from cluster.api.workers.result_commits import ReportIntake
+from cluster.api.workers.result_commits import ResultCommitter
 from cluster.consensus import ConsensusConfig, ProposalCallback, ProposalOutcome, Role
 from cluster.consensus.members.member_list import MemberList, first_members
 from cluster.machine.commands import JobGroup, SubmitJobs
@@ -121,7 +121,7 @@ class Worker:
 
     __slots__ = ("_inbox", "id", "intake", "is_silent", "place", "running", "sent_bytes")
 
-    intake: ReportIntake
+    intake: ResultCommitter
 
     def __init__(self, inbox: list[tuple[Worker, list[Assignment]]], place: int) -> None:
         self.id = 0
@@ -201,7 +201,7 @@ class Fleet:
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
         self.metrics = Metrics(lambda: self.raft.state, dict)
         self.raft.on_effects(lambda effects, _: self.metrics.feed(effects))
-        Archivist(self.raft, cast(Any, Forgetful()))
+        HistoryRecorder(self.raft, cast(Any, Forgetful()))
         self.proposer = Proposer(self.raft)
         self.waiters = Waiters(self.raft)
         self.registry = WorkerRegistry(
@@ -267,7 +267,7 @@ class Fleet:
         async def one(worker: Worker) -> None:
             worker.id, _ = await self.registry.register(SPEC, worker.id, [], worker)
             outputs = Outputs(self.raft, OUTPUT_BYTES_MAX)
-            worker.intake = ReportIntake(self.registry, worker.id, outputs, worker.put, _refused)
+            worker.intake = ResultCommitter(self.registry, worker.id, outputs, worker.put, _refused)
 
         await asyncio.gather(*(one(worker) for worker in fresh))
         self.workers += fresh
@@ -299,7 +299,7 @@ class Fleet:
 
     def beat(self, workers: Sequence[Worker]) -> None:
         """Heartbeats, as they come off the sockets."""
-        seen, decode = self.registry.seen, frame_codec.decode
+        seen, decode = self.registry.note_alive, frame_codec.decode
         for worker in workers:
             frame = decode(HEARTBEAT)
             seen(worker.id)
@@ -331,7 +331,7 @@ class Fleet:
         for worker, data in told:  # what a connection does with a frame of results
             frame = frame_codec.decode(data)
             assert isinstance(frame, from_worker.Done)
-            registry.seen(worker.id)
+            registry.note_alive(worker.id)
             registry.grant(worker.id, frame.credit)
             worker.intake.add(from_worker.Completed.of(frame))
         for worker, _, _ in held:

@@ -97,7 +97,7 @@ class ApiServers:
     def check_workers(self) -> None:
         """Close the connections of workers whose keys are no longer valid."""
         for connection in list(self._runner.app[CONNECTIONS]) if self._runner else ():
-            connection.is_welcome()
+            connection.check_api_key()
 
     def _refresh_certificate(self) -> None:
         if self._tls is not None:

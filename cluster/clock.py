@@ -229,8 +229,8 @@ def agreement(own_ms: int, votes: Votes, bound_ms: int) -> int | None:
 
 
 class Guard:
-    """Decides one node's time. Call `read` for every clock reading, and `consult` when readings
-    from other members arrive."""
+    """Decides one node's time. Call `read` for every clock reading, and `compare_with_peers` when
+    readings from other members arrive."""
 
     def __init__(self, bound_ms: int, wait_ms: int = WAIT_MS) -> None:
         self.bound_ms = bound_ms
@@ -258,7 +258,7 @@ class Guard:
             self.changes.append(Change("refused", off_ms, 0))
         return base_ms + elapsed_ms
 
-    def consult(self, wall_ms: int, elapsed_ms: int, votes: Votes) -> None:
+    def compare_with_peers(self, wall_ms: int, elapsed_ms: int, votes: Votes) -> None:
         """Compare with the other voters' clocks, and adopt or reject the wall clock."""
         now_ms = self.read(wall_ms, elapsed_ms)
         shared_ms = agreement(wall_ms - elapsed_ms, votes, self.bound_ms)
@@ -358,10 +358,10 @@ class GuardedClock:
             wall_ms, elapsed_ms = self._sample()
             return Reading(wall_ms, elapsed_ms, self.guard.read(wall_ms, elapsed_ms))
 
-    def consult(self, votes: Votes) -> None:
+    def compare_with_peers(self, votes: Votes) -> None:
         """Compare with the clocks of the other members."""
         with self._lock:
-            self.guard.consult(*self._sample(), votes)
+            self.guard.compare_with_peers(*self._sample(), votes)
 
     def accept(self) -> bool:
         """Adopt the wall clock on an operator's order. Return False if it was not being

@@ -151,7 +151,7 @@ class Losses:
 
     def _note_workflow(self, flow: Workflow, command: SubmitWorkflow) -> None:
         action = "manual"
-        if (request := request_of(command, self._data_keys.opened)) is not None:
+        if (request := request_of(command, self._data_keys.decrypt)) is not None:
             action = "exported"
             request.setdefault("key", f"lost-{self._generation}-{flow.id}")
             self.workflow_requests[flow.id] = request
@@ -181,9 +181,9 @@ class Losses:
         view = views.job(self._state, job_id) or views.JobView(
             job_id, group.spec, payload, lifecycle.READY, self._state.now_ms, group.run_at_ms, 0, 0
         )
-        view.payload = self._data_keys.opened(view.payload)
+        view.payload = self._data_keys.decrypt(view.payload)
         fields = msgspec.json.decode(
-            self._data_keys.opened(msgspec.json.encode(job_answer(view))),
+            self._data_keys.decrypt(msgspec.json.encode(job_answer(view))),
             type=dict[str, msgspec.Raw],
         )
         parent = PARENT.match(msgspec.json.decode(fields["unique_key"]) or "")

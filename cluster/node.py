@@ -20,9 +20,9 @@ from cluster.actors.dispatch.app_release_expiry import ReleaseWatch
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.history.archivist import Archivist
 from cluster.actors.history.gap_fetcher import Fetcher
 from cluster.actors.history.member_removal_check import RemovalCheck
+from cluster.actors.history.recorder import HistoryRecorder
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.actors.maintenance import backup_scheduler_of
 from cluster.actors.maintenance.backup_destination_check import require_places
@@ -54,7 +54,7 @@ from cluster.api.nodes.peer_history_client import PeerHistoryClient
 from cluster.api.schedules.task_defaults_sync import DeclarationFollower
 from cluster.api_server import ApiServers, port_hint
 from cluster.backup import BackupError
-from cluster.backup.known_destinations_file import Places, note
+from cluster.backup.known_destinations_file import Destinations, note
 from cluster.backup.node_interface import Source
 from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
@@ -199,7 +199,7 @@ class Node:
             "peer",
             self.clocks.skews_s,
         )
-        self.archivist = Archivist(self.raft, self.history)
+        self.history_recorder = HistoryRecorder(self.raft, self.history)
         self.live = LiveJobOutput(self.raft)
         self.waiters = Waiters(self.raft)
         grace_ms = round(settings.worker_reconnect_grace_seconds * 1000)
@@ -412,9 +412,12 @@ class Node:
             raise
         self._started = True
         self._level_file.write()
-        note(self.settings.data, Places.of(self.settings.backup_folder, self.settings.backup_store))
+        note(
+            self.settings.data,
+            Destinations.of(self.settings.backup_folder, self.settings.backup_store),
+        )
         observe_timer(self.raft.consensus, self.vitals.loop.on_timer)
-        self.archivist.settle()
+        self.history_recorder.settle()
         self.leader_watch.start()
         self.watches.start()
         try:
@@ -559,9 +562,9 @@ class Node:
     def _found_if_split_off(self) -> None:
         if self.raft.split_off_at and self._is_up:
             self._started = self._is_up = False
-            self._founding = asyncio.create_task(self._found())
+            self._founding = asyncio.create_task(self._restart_in_new_cell())
 
-    async def _found(self) -> None:
+    async def _restart_in_new_cell(self) -> None:
         """Leave the cluster that was split, and start again as a member of the new cell."""
         from cluster.cells.split_coordinator import write_new_cell
 

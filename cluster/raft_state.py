@@ -35,7 +35,13 @@ from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import decode_batch, encode_entry
-from cluster.machine.effects import Concern, Effects, EffectsListener, Listeners, SubscribedEffects
+from cluster.machine.effects import (
+    Effects,
+    EffectsListener,
+    Listeners,
+    SubscribedEffects,
+    Subscription,
+)
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     ISOLATION,
@@ -281,7 +287,7 @@ class RaftState:
             listener(index, self.state.digest, entry)
         return results
 
-    def _notify(self, concerned: Iterable[Concern], effects: Effects, index: int) -> None:
+    def _notify(self, concerned: Iterable[Subscription], effects: Effects, index: int) -> None:
         is_strict = Strictness.raise_bugs
         for listener, kinds, _ in concerned:
             reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects

@@ -109,7 +109,7 @@ class TimerWheel:
         if due_ms <= now_ms:
             self._overdue[timer] = None
             return timer
-        # This inlines `_place`: it runs for every job on every node, and a call would add a fifth.
+        # This inlines `_insert`: it runs for every job on every node, and a call would add a fifth.
         shift = ((due_ms ^ now_ms).bit_length() - 1) & SHIFT_MASK
         index = (due_ms >> shift) & INDEX_MASK
         slot = self._slots[shift << SHIFT_TO_SLOT | index]
@@ -163,7 +163,7 @@ class TimerWheel:
                 if timer.due_ms <= now_ms:
                     due.append(timer)
                 else:
-                    self._place(timer)
+                    self._insert(timer)
                 if count % MOVED_AT_ONCE == 0:
                     yield
         self._count -= len(due)
@@ -200,7 +200,7 @@ class TimerWheel:
             near = self._slots[level << GROUP_BITS | index]
         return sorted(near, key=_by_due_ms) if len(near) <= most else []
 
-    def near(self, until_ms: int) -> list[list[Timer]]:
+    def candidates_until(self, until_ms: int) -> list[list[Timer]]:
         """Return, slot by slot and unsorted, all timers due by `until_ms` and possibly some later
         ones."""
         found = [[*self._overdue]]
@@ -214,7 +214,7 @@ class TimerWheel:
                 left &= left - 1
         return found
 
-    def _place(self, timer: Timer) -> None:
+    def _insert(self, timer: Timer) -> None:
         """Puts a timer that is due after now into its slot."""
         due_ms = timer.due_ms
         shift = ((due_ms ^ self._now_ms).bit_length() - 1) & SHIFT_MASK

@@ -96,7 +96,10 @@ def stopped_clock() -> Iterator[StoppedClock]:
             stack.enter_context(patch.object(time, name, read))
         surroundings = pysyncobj_patches.RealTimeAndRandomness()
         surroundings.monotonic = time.monotonic  # type: ignore[method-assign]
-        stack.callback(pysyncobj_patches.surround, pysyncobj_patches.surround(surroundings))
+        stack.callback(
+            pysyncobj_patches.set_clock_and_randomness,
+            pysyncobj_patches.set_clock_and_randomness(surroundings),
+        )
         yield clock
 
 

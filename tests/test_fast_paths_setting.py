@@ -80,7 +80,7 @@ async def test_jobs_end_alike_and_the_setting_decides_the_path(
 ) -> None:
     taken = Counter[str]()
     expected = EXPECTED if fast_paths else set()
-    with counting(taken, PROBES | {"send slices": (Delivery, "pass_on", bool)}):
+    with counting(taken, PROBES | {"send slices": (Delivery, "try_deliver_ranges", bool)}):
         await work(tmp_path, fast_paths, lambda: expected <= {*taken})
     assert expected - {*taken} == set()
     assert fast_paths or not taken

@@ -10,7 +10,7 @@ from bench.micro import replay
 from bench.micro.replay import book, state_after
 from bench.micro.timing import Step, Work
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.history.archivist import Archivist
+from cluster.actors.history.recorder import HistoryRecorder
 from cluster.history import History
 from cluster.machine.effects import EffectsListener
 from cluster.projections.metrics import Metrics
@@ -85,7 +85,7 @@ class _Shelf:
 
 def _archiving(jobs: int) -> Work:
     raft = _Subscribed()
-    Archivist(cast(RaftState, raft), cast(History, cast(Any, _Shelf())))
+    HistoryRecorder(cast(RaftState, raft), cast(History, cast(Any, _Shelf())))
     (listener,) = raft.listeners
     state = state_after(replay.submissions(jobs), replay.assignments(jobs))
     completed = book(state, replay.completions(jobs))

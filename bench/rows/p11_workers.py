@@ -149,7 +149,7 @@ async def _fill(fleet: Fleet, costs: Costs, workers: int) -> None:
             while fleet.running < wave * workers:  # noqa: ASYNC110  (virtual time)
                 await asyncio.sleep(COMMIT_S)
         for worker in fleet.workers:
-            fleet.registry.seen(worker.id)
+            fleet.registry.note_alive(worker.id)
         fleet.take_in(spread=True)
 
 
@@ -180,7 +180,7 @@ async def _lose(fleet: Fleet, costs: Costs) -> int:
     """Some workers fall silent, the others do not. How many are left."""
     for _ in range(6):
         for worker in fleet.workers[LOST:]:
-            fleet.registry.seen(worker.id)
+            fleet.registry.note_alive(worker.id)
         with costs.of("lose"):
             await asyncio.sleep(2.0)
     return len(fleet.raft.state.tables.workers)

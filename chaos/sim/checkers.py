@@ -347,7 +347,7 @@ class Queues(Checker):
         leader = self._world.leader()
         if leader is None or leader.dispatcher.is_assigning:
             return
-        queued = set(leader.dispatcher.aside)
+        queued = set(leader.dispatcher.quarantined_ids)
         for lane in leader.ready_queues.lanes():
             for _, entries in lane.levels:
                 latest_ms = 0

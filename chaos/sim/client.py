@@ -175,5 +175,5 @@ def _look_at(task: asyncio.Task[Any]) -> None:
 
 async def propose(node: SimNode, command: Command) -> Result:
     if isinstance(command, SubmitJobs):
-        return await node.services.submissions.submit_alone(command)
+        return await node.services.submissions.submit_command(command)
     return await node.proposer.propose(command)

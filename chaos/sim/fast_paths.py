@@ -21,7 +21,7 @@ from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.fast_result_waits import JobWaits
-from cluster.api.jobs.validated_options_cache import Plans
+from cluster.api.jobs.validated_options_cache import PlanCache
 from cluster.api.workers import durable_step_frames
 from cluster.consensus.raft_protocol import Core
 from cluster.history.job_rows_to_records import record_of
@@ -57,14 +57,17 @@ PATHS: dict[str, dict[str, Probe]] = {
         "restore rows": (bulk_fast_paths.restore_rows, "attempt", bool),
     },
     "immediate dispatch": {
-        "assign batches": (ImmediateDispatch, "parts", bool),
-        "assign single jobs": (ImmediateDispatch, "parts_of_singles", bool),
-        "assign next jobs": (ImmediateDispatch, "next_parts", bool),
-        "assign runs": (ImmediateDispatch, "parts_of_run", bool),
+        "assign batches": (ImmediateDispatch, "assign_groups", bool),
+        "assign single jobs": (ImmediateDispatch, "assign_single_jobs", bool),
+        "assign next jobs": (ImmediateDispatch, "assign_successors", bool),
+        "assign runs": (ImmediateDispatch, "assign_scheduled_run", bool),
     },
     "schedule launch": {"launch promptly": (PromptLauncher, "_decided", bool)},
-    "fast connections": {"submit": (Acceptor, "take", bool), "wait": (JobWaits, "take", bool)},
-    "cached plans": {"read with a plan": (Plans, "read", bool)},
+    "fast connections": {
+        "submit": (Acceptor, "try_submit", bool),
+        "wait": (JobWaits, "try_wait", bool),
+    },
+    "cached plans": {"read with a plan": (PlanCache, "read", bool)},
     "step frames": {"save steps": (durable_step_frames, "_numbers", any)},
     "short runs of Raft": {
         "one message": (Core, "try_fast_path", bool),

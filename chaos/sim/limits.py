@@ -65,7 +65,7 @@ class KeyedClient(SimClient):
 
 
 async def _submit(node: SimNode, command: SubmitJobs, keyed: KeyJobs) -> Result:
-    return await node.services.submissions.submit_alone(command, keyed)
+    return await node.services.submissions.submit_command(command, keyed)
 
 
 class LimitOperator(SimClient):

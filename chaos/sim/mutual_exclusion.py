@@ -16,7 +16,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.limits.table import Limit, Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.job_requirements import has
+from cluster.machine.workers.job_requirements import offered_amount
 from cluster.machine.workflows.table import WORKFLOWS
 from cluster.schedule_timing_types import COUNT_MAX
 
@@ -152,7 +152,7 @@ def _held(state: State, job: Job) -> Held:
     for name, amount in wants.resources if wants is not None else ():
         subject = Subject("key", f"{name} of w{job.worker_id}")
         places[subject] = amount
-        most[subject] = has(tables.workers[job.worker_id].spec.labels, name)
+        most[subject] = offered_amount(tables.workers[job.worker_id].spec.labels, name)
     limits = tables.limits
     for subject, limit in (
         (Subject("queue", spec.queue), limits.queues.get(spec.queue)),

@@ -46,7 +46,9 @@ class Connection(asyncio.Protocol):
 
     def leads_to(self, sink: object) -> bool:
         """Returns whether the registry's sink is the other end of this connection."""
-        return isinstance(sink, stream.Connection) and sink._outbox._transport is self.line.other
+        return (
+            isinstance(sink, stream.WorkerConnection) and sink._outbox._transport is self.line.other
+        )
 
     def send(self, frame: tuple[Any, ...]) -> None:
         if not self.is_silent:

@@ -15,7 +15,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-async def apart(work: Callable[[], T]) -> T:
+async def run_in_daemon_thread(work: Callable[[], T]) -> T:
     """Run `work` in a daemon thread and return its result. Cancelling the caller does not stop the
     thread, and process exit may interrupt it at any point."""
     future: Future[T] = Future()

@@ -20,13 +20,13 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.quota_enforcement import require_below_count_limit
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import seconds_or_none, time_field
 from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, place_in
-from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
 from cluster.api.shared_query_types import PageQuery
@@ -90,7 +90,7 @@ def _incident(services: Services, row: Incident) -> IncidentView:
     quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
     text = RUN_FAILED if quotes_output and not WHO.get().sees_payloads else row.text
     return IncidentView(
-        str(row.id), shown(row.alert), shown(row.subject) or None, text,
+        str(row.id), without_tenant(row.alert), without_tenant(row.subject) or None, text,
         time_field(row.began_ms), time_field(row.fired_ms), time_field(row.notified_ms),
         time_field(row.over_ms), list(map(str, job_ids)), time_field(response.acknowledged_ms),
         response.acknowledged_by or None, time_field(response.escalated_ms),
@@ -110,15 +110,15 @@ def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) 
     found = escalations(services.raft.state).find(row.name)
     escalation = None
     if found is not None:
-        escalation = EscalationView(found.after_ms / 1000, list(map(shown, found.notify)))
-    subject = shown(row.subject) or None
+        escalation = EscalationView(found.after_ms / 1000, list(map(without_tenant, found.notify)))
+    subject = without_tenant(row.subject) or None
     queue, task, schedule, checkin = (
         subject if describe_scope(row.scope) == each else None for each in SCOPES
     )
     return AlertView(
-        shown(row.name), row.watch, row.limit, queue, task, schedule,
+        without_tenant(row.name), row.watch, row.limit, queue, task, schedule,
         seconds_or_none(row.window_ms), row.for_ms / 1000, row.quiet_ms / 1000,
-        list(map(shown, row.notify)), row.note,
+        list(map(without_tenant, row.notify)), row.note,
         time_field(row.changed_ms), len(open_incidents),
         [_incident(services, each) for each in open_incidents[:OPEN_SHOWN]], checkin, escalation,
     )  # fmt: skip
@@ -126,7 +126,7 @@ def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) 
 
 def _find(call: Call[Any, Any]) -> Alert:
     name = call.path("name")
-    row: Alert | None = alerts(call.services.raft.state).by_name.get(own(name))
+    row: Alert | None = alerts(call.services.raft.state).by_name.get(with_tenant(name))
     if row is None:
         raise ProblemError("unknown_alert", f"no alert is called {name:.200}")
     return row
@@ -160,7 +160,7 @@ async def get_alert(call: Call[None, Query]) -> AlertView:
 async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
     """An alert notifies its channels when it fires, once a day while it lasts, and when it ends.
     With `escalation`, it notifies further channels if nobody acknowledges an incident in time."""
-    state, name = call.services.raft.state, own(call.path("name"))
+    state, name = call.services.raft.state, with_tenant(call.path("name"))
     row = _row(call.services, name, call.body)
     require_below_count_limit("alerts", name, alerts(state).by_name)
     old: Alert | None = alerts(state).by_name.get(name)
@@ -249,23 +249,23 @@ def _row(services: Services, name: str, request: AlertRequest) -> Alert:
         require_level(services.raft.feature_level, CHECKIN.level, "alerts on check-ins need")
     require_level(services.raft.feature_level, watch.level, f"alerts on {request.watch} need")
     if not watch.least <= request.limit <= watch.most:
-        raise refuse(
+        raise validation_error(
             "/limit",
             f"the threshold (`limit`) of an alert on {request.watch} must be {watch.least:g} to "
             f"{watch.most:g}",
         )
     if request.window_seconds is not None and not watch.window_ms:
         names = ", ".join(name for name, each in WATCHES.items() if each.window_ms)
-        raise refuse(
+        raise validation_error(
             "/window_seconds",
             f"this field applies only to alerts on {names}, not to {request.watch}",
         )
     scope, subject = _subject(services, watch, request)
     notify = _channels(services, request.notify, "/notify")
-    window_ms = watch.window_ms if request.window_seconds is None else ms(request.window_seconds)
+    window_ms = watch.window_ms if request.window_seconds is None else to_ms(request.window_seconds)
     return Alert(
-        name, request.watch, request.limit, scope, subject, window_ms, ms(request.for_seconds),
-        ms(request.quiet_seconds), notify, request.note,
+        name, request.watch, request.limit, scope, subject, window_ms, to_ms(request.for_seconds),
+        to_ms(request.quiet_seconds), notify, request.note,
     )  # fmt: skip
 
 
@@ -277,16 +277,18 @@ def _command(
         return SetAlert(row.name, row)
     require_level(services.raft.feature_level, ISOLATION, "alerts with an escalation need")
     notify = _channels(services, escalation.notify, "/escalation/notify")
-    return SetEscalatingAlert(row.name, row, ms(escalation.after_seconds), notify)
+    return SetEscalatingAlert(row.name, row, to_ms(escalation.after_seconds), notify)
 
 
 def _channels(services: Services, names: Sequence[str], pointer: str) -> tuple[str, ...]:
     """Returns the stored names of these channels. Raises ProblemError if one does not exist."""
     known = channels(services.raft.state).by_name
     for place, channel in enumerate(names):
-        if own(channel) not in known:
-            raise refuse(f"{pointer}/{place}", f"there is no channel {channel!r}: create it first")
-    return tuple(dict.fromkeys(map(own, names)))
+        if with_tenant(channel) not in known:
+            raise validation_error(
+                f"{pointer}/{place}", f"there is no channel {channel!r}: create it first"
+            )
+    return tuple(dict.fromkeys(map(with_tenant, names)))
 
 
 def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[str, str]:
@@ -297,7 +299,7 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
         return "", ""
     if len(given) != 1:
         scopes = ", ".join(watch.scopes)
-        raise refuse(
+        raise validation_error(
             "",
             f"say what the alert watches: give exactly one of {scopes}"
             if scopes
@@ -306,29 +308,29 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
         )
     ((scope, subject),) = given
     if scope not in watch.scopes:
-        raise refuse(
+        raise validation_error(
             f"/{scope}",
             f"the alert metric {request.watch} can be watched only for: "
             f"{' or '.join(watch.scopes) or 'the whole cluster'}",
         )
     if subject == EACH:
         if not watch.each:
-            raise refuse(
+            raise validation_error(
                 f"/{scope}",
                 f"the alert metric {request.watch} can be watched for only one {scope} at a time: "
                 "give its name instead of `*`",
             )
-    elif scope == "schedule" and views.schedule(services.raft.state, own(subject)) is None:
-        raise refuse("/schedule", f"there is no schedule {subject!r}")
-    elif scope == "checkin" and checkins(services.raft.state).find(own(subject)) is None:
-        raise refuse("/checkin", f"there is no check-in {subject!r}")
+    elif scope == "schedule" and views.schedule(services.raft.state, with_tenant(subject)) is None:
+        raise validation_error("/schedule", f"there is no schedule {subject!r}")
+    elif scope == "checkin" and checkins(services.raft.state).find(with_tenant(subject)) is None:
+        raise validation_error("/checkin", f"there is no check-in {subject!r}")
     if scope == "task" and WHO.get().tenant:
         if request.watch in ("workers", "workers_lost"):
-            raise refuse(
+            raise validation_error(
                 "/task",
                 "workers are counted for all tenants together, so a tenant's alert on workers "
                 "must watch a queue, not a task",
             )
         require_level(services.raft.feature_level, HOLDS, "alerts on tasks of one tenant need")
         scope = TENANT_TASK
-    return scope, own(subject)
+    return scope, with_tenant(subject)

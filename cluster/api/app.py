@@ -27,7 +27,7 @@ from cluster.api.endpoint_framework import (
     Endpoint,
     EndpointHandler,
     HandlerState,
-    places,
+    route_locations,
 )
 from cluster.api.errors import ProblemError, method_not_allowed, problem_of
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, Interruption
@@ -77,7 +77,7 @@ def build_app(services: Services) -> web.Application:
     app[KEPT] = HandlerState()
     app.on_cleanup.append(app[KEPT].close)
     app.cleanup_ctx.append(session_context)
-    for place in places():
+    for place in route_locations():
         handler = EndpointHandler(place, services).serve
         for method in place.methods:
             app.router.add_route(method, place.path, handler)
@@ -94,7 +94,7 @@ class _Edge:
         self._overload = services.proposer.overload
         self._origins = Origins(services.settings)
         self._methods: dict[str, set[str]] = {}
-        for place in places():
+        for place in route_locations():
             self._methods.setdefault(place.path, set()).update(place.methods)
 
     async def sign(self, request: web.Request, response: web.StreamResponse) -> None:

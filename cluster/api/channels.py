@@ -16,11 +16,11 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.quota_enforcement import require_below_count_limit
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
@@ -43,7 +43,8 @@ def _answer(services: Services, row: Channel) -> ChannelView:
     row = decrypted_channel(services.data_keys, row)
     state = "works" if row.tried_ms else "untried"
     return ChannelView(
-        shown(row.name), row.kind, _server(row), row.kind == "webhook" and bool(row.secret),
+        without_tenant(row.name), row.kind, _server(row),
+        row.kind == "webhook" and bool(row.secret),
         row.sender or None, list(row.receivers), time_field(row.changed_ms),
         "broken" if row.broken_ms else state, time_field(row.tried_ms), time_field(row.broken_ms),
         row.error or None,
@@ -80,12 +81,14 @@ def channel_warnings(services: Services) -> list[str]:
     broken = [row for row in rows if row.broken_ms]
     for row in broken[:WARNINGS_MAX]:
         since = time_text(row.broken_ms)
-        warnings.append(f"alerts have not reached {shown(row.name)} since {since}: {row.error}")
+        warnings.append(
+            f"alerts have not reached {without_tenant(row.name)} since {since}: {row.error}"
+        )
     if len(broken) > WARNINGS_MAX:
         warnings.append(f"alerts have also not reached {len(broken) - WARNINGS_MAX} other channels")
     if services.raft.feature_level >= HOLDS:  # Lower levels do not record deliveries.
         used = {name for user in _users(state) for name in user.notify}
-        new = [shown(row.name) for row in rows if not row.tried_ms and row.name in used]
+        new = [without_tenant(row.name) for row in rows if not row.tried_ms and row.name in used]
         if new:
             more = f", and {len(new) - WARNINGS_MAX} others" if len(new) > WARNINGS_MAX else ""
             names = ", ".join(new[:WARNINGS_MAX])
@@ -98,7 +101,7 @@ def channel_warnings(services: Services) -> list[str]:
 
 def _find(call: Call[Any, Any]) -> Channel:
     name = call.path("name")
-    row: Channel | None = channels(call.services.raft.state).by_name.get(own(name))
+    row: Channel | None = channels(call.services.raft.state).by_name.get(with_tenant(name))
     if row is None:
         raise ProblemError("unknown_channel", f"no channel is called {name:.200}")
     return row
@@ -121,7 +124,7 @@ async def list_channels(call: Call[None, Query]) -> Items[ChannelView]:
     problems=("feature_level", "quota_exceeded"),
 )
 async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
-    request, name = call.body, own(call.path("name"))
+    request, name = call.body, with_tenant(call.path("name"))
     _check_url(request)
     _check_secret(request)
     require_below_count_limit("channels", name, channels(call.services.raft.state).by_name)
@@ -131,7 +134,7 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
     )  # fmt: skip
     for pointer, text in (("/url", row.url), ("/secret", row.secret)):
         if len(text) > TEXT_CHARACTERS_MAX:
-            raise refuse(
+            raise validation_error(
                 pointer,
                 f"This field has {len(text):,} characters after the tenant's name is added to each "
                 f"secret://name, and {TEXT_CHARACTERS_MAX:,} are allowed. Shorten it, or use "
@@ -143,7 +146,7 @@ async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
 
 def _own_secrets(text: str | None) -> str:
     """Adds the caller's tenant to each `secret://name`, so it always means that tenant's secret."""
-    return REFERENCE.sub(lambda found: f"secret://{own(found[1])}", text or "")
+    return REFERENCE.sub(lambda found: f"secret://{with_tenant(found[1])}", text or "")
 
 
 def _check_url(request: ChannelRequest) -> None:
@@ -152,12 +155,14 @@ def _check_url(request: ChannelRequest) -> None:
     is_mail = request.kind == "email"
     if not re.search(SMTP if is_mail else HTTP, request.url):
         start = "smtp:// or smtps://" if is_mail else "http:// or https://"
-        raise refuse("/url", f"the channel's URL must begin with {start}, or be secret://name")
+        raise validation_error(
+            "/url", f"the channel's URL must begin with {start}, or be secret://name"
+        )
     if is_mail and not request.url.startswith("secret:"):
         try:
             MailAddress.parse(request.url, lambda name: name)
         except ValueError as error:
-            raise refuse("/url", str(error)) from None
+            raise validation_error("/url", str(error)) from None
 
 
 def _check_secret(request: ChannelRequest) -> None:
@@ -169,7 +174,9 @@ def _check_secret(request: ChannelRequest) -> None:
         and "secret://" not in secret
         and not library_key(secret)
     ):
-        raise refuse("/secret", f"{UNREADABLE}: generate one with `openssl rand -base64 24`")
+        raise validation_error(
+            "/secret", f"{UNREADABLE}: generate one with `openssl rand -base64 24`"
+        )
 
 
 @routes.add(
@@ -184,7 +191,8 @@ async def delete_channel(call: Call[None, Query]) -> None:
     users = [row.name for row in _users(call.services.raft.state) if name in row.notify]
     if users:
         raise ProblemError(
-            "in_use", f"the alert {shown(users[0])!r} uses this channel: change that alert first"
+            "in_use",
+            f"the alert {without_tenant(users[0])!r} uses this channel: change that alert first",
         )
     await propose(call.services, SetChannel(name))
 

@@ -16,12 +16,12 @@ from cluster.actors.payloads.encryption_envelopes import GONE
 from cluster.api.access.principals import WHO
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_field
-from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.checkins import (
@@ -62,7 +62,7 @@ class PingQuery(Query, forbid_unknown_fields=True, frozen=True):
 def _answer(call: Call[Any, Any], row: Checkin) -> CheckinView:
     trigger, planner = row.plan.triggers[0], call.services.planner
     return CheckinView(
-        shown(row.name), row.condition(planner.now_ms), time_field(row.due_ms),
+        without_tenant(row.name), row.condition(planner.now_ms), time_field(row.due_ms),
         time_field(row.heard_ms), _path(row) if WHO.get().may(OPERATE_TENANT) else None,
         trigger.cron or None, seconds_or_none(trigger.every_ms), row.plan.timezone,
         row.grace_ms / 1000, seconds_or_none(row.longest_ms), row.note, time_field(row.began_ms),
@@ -89,18 +89,18 @@ async def get_checkin(call: Call[None, ReadQuery]) -> CheckinView:
 @routes.add("PUT", summary="Create or replace a check-in", need=OPERATE_TENANT, **ONE)
 async def put_checkin(call: Call[CheckinRequest, Query]) -> CheckinView:
     """A replaced check-in keeps its URL. To get a new URL, delete the check-in first."""
-    given, name, planner = call.body, own(call.path("name")), call.services.planner
+    given, name, planner = call.body, with_tenant(call.path("name")), call.services.planner
     table = checkins(call.services.raft.state)
     require_below_count_limit("checkins", name, table.by_name, ADDRESSES_MAX)
-    every_ms = ms(given.every_seconds) if given.every_seconds is not None else 0
+    every_ms = to_ms(given.every_seconds) if given.every_seconds is not None else 0
     plan = Plan((Trigger(given.schedule or "", every_ms),), timezone=given.timezone)
     try:
         plan, _ = await planner.plan_put(plan, name, planner.now_ms)
     except TimingError as error:
-        raise refuse(error.field, str(error)) from None
+        raise validation_error(error.field, str(error)) from None
     row = Checkin(
-        name, secrets.token_urlsafe(SECRET_BYTES), plan, ms(given.grace_seconds),
-        0 if given.longest_seconds is None else ms(given.longest_seconds), given.note,
+        name, secrets.token_urlsafe(SECRET_BYTES), plan, to_ms(given.grace_seconds),
+        0 if given.longest_seconds is None else to_ms(given.longest_seconds), given.note,
         _next_ms(call, plan, name, planner.now_ms),
     )  # fmt: skip
     await propose(call.services, PutCheckin(row))
@@ -109,7 +109,7 @@ async def put_checkin(call: Call[CheckinRequest, Query]) -> CheckinView:
 
 @routes.add("DELETE", summary="Delete a check-in", need=OPERATE_TENANT, **ONE)
 async def delete_checkin(call: Call[None, Query]) -> None:
-    await propose(call.services, DeleteCheckin(own(call.path("name"))))
+    await propose(call.services, DeleteCheckin(with_tenant(call.path("name"))))
 
 
 def _next_ms(call: Call[Any, Any], plan: Plan, name: str, after_ms: int) -> int:

@@ -32,7 +32,7 @@ from cluster.actors.services_for_api import (
     Services,
 )
 from cluster.api.access.role_permissions import Need
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, refusal
 from cluster.api.http.consistency import of_leader
 from cluster.api.http.idempotency import Answers
@@ -129,9 +129,9 @@ class Call(Generic[B, Q]):
 
     def path(self, name: str) -> str:
         text = self.request.match_info[name]
-        return own(text) if name == "schedule_id" else text
+        return with_tenant(text) if name == "schedule_id" else text
 
-    def kept(self, kind: type[T]) -> T:
+    def singleton(self, kind: type[T]) -> T:
         return self.request.app[KEPT].of(kind)
 
     def is_gone(self) -> bool:
@@ -304,7 +304,7 @@ def all_rows(package: str, folder: Path, *others: str) -> tuple[Endpoint, ...]:
     return tuple(sorted(found, key=_matching_order))
 
 
-class Place(NamedTuple):
+class RouteLocation(NamedTuple):
     """A line of places.txt: a route's methods and path, and the module that defines it."""
 
     methods: list[str]
@@ -313,11 +313,11 @@ class Place(NamedTuple):
 
 
 @cache
-def places() -> tuple[Place, ...]:
+def route_locations() -> tuple[RouteLocation, ...]:
     """Lists all routes in the order of `all_rows`, without importing their modules."""
     lines = Path(__file__).with_name("places.txt").read_text(encoding="utf-8").splitlines()
     rows = map(str.split, lines)
-    return tuple(Place(methods.split(","), path, module) for methods, path, module in rows)
+    return tuple(RouteLocation(methods.split(","), path, module) for methods, path, module in rows)
 
 
 class EndpointHandler:
@@ -334,7 +334,7 @@ class EndpointHandler:
     endpoint: Endpoint
 
     # aiohttp wraps handlers that are no coroutine functions, so an instance offers a bound method.
-    def __init__(self, place: Place, services: Services) -> None:
+    def __init__(self, place: RouteLocation, services: Services) -> None:
         self._place = place
         self._services = services
         self.is_loaded = False
@@ -397,7 +397,7 @@ class EndpointHandler:
         if endpoint.by_leader:
             call.proof = LeadershipProof(self._services.raft, self._services.proposer)
             handler: Callable[[Any], Awaitable[Any]] = (
-                self._once if endpoint.once else endpoint.handler
+                self._handle_idempotently if endpoint.once else endpoint.handler
             )
             answer = await of_leader(call.proof, partial(handler, call))
         else:
@@ -406,7 +406,7 @@ class EndpointHandler:
             return answer  # type: ignore[no-any-return]
         return respond(answer, endpoint.status)
 
-    async def _once(self, call: Call[Any, Any]) -> web.Response:
+    async def _handle_idempotently(self, call: Call[Any, Any]) -> web.Response:
         endpoint = self.endpoint
 
         async def handle() -> web.Response:
@@ -415,7 +415,9 @@ class EndpointHandler:
 
         if callable(endpoint.once) and not endpoint.once(call.body):
             return await handle()
-        return await call.kept(Answers).once(self._services, call.request, call.raw, handle)
+        return await call.singleton(Answers).run_once(
+            self._services, call.request, call.raw, handle
+        )
 
     async def _read(self, request: web.Request) -> bytes:
         """Reads the body. If Content-Length is too large, it is rejected without being read."""

@@ -219,7 +219,7 @@ class ProblemError(Exception):
         self.others = others
         self.retry_after_s = KINDS[code].retry_after_s if retry_after_s is None else retry_after_s
 
-    def under(self, prefix: str) -> ProblemError:
+    def with_pointer_prefix(self, prefix: str) -> ProblemError:
         """Returns a copy of the error with `prefix` prepended to its JSON pointer."""
         pointer = None if self.pointer is None else prefix + self.pointer
         return ProblemError(self.code, self.detail, pointer=pointer)

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -75,7 +75,7 @@ async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters
     services = call.services
     if services.vitals.memory.is_warned:
         raise ProblemError("overloaded", services.vitals.memory.sentence(), retry_after_s=RETRY_S)
-    asked = call.kept(Forecasts).ask(question, services.raft, services.history)
+    asked = call.singleton(Forecasts).ask(question, services.raft, services.history)
     task = asyncio.ensure_future(asked)
     try:
         while not (await asyncio.wait([task], timeout=CHECK_INTERVAL_S))[0]:
@@ -98,15 +98,15 @@ async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters
 
 
 def _question(query: ForecastQuery) -> ForecastParameters:
-    wanted = [_wanted(text) for text in query.pool]
+    wanted = [_parse_pool_size(text) for text in query.pool]
     if query.workers is not None:
         wanted.append(RequestedSize("", query.workers))
     who, without = WHO.get(), frozenset(map(_left_out, query.without))
-    viewer = Viewer(who.seen, who.prefix)
+    viewer = Viewer(who.visible_queues, who.prefix)
     return ForecastParameters(round(query.hours * HOUR_MS), tuple(wanted), without, viewer)
 
 
-def _wanted(text: str) -> RequestedSize:
+def _parse_pool_size(text: str) -> RequestedSize:
     name, _, count = text.rpartition("=")
     if not (name and count.isascii() and count.isdigit()):
         raise ProblemError(
@@ -129,7 +129,7 @@ def _left_out(text: str) -> tuple[str, str]:
     if kind == "task":
         tenant = WHO.get().tenant
         return kind, named(tenant, name) if tenant else name
-    return kind, own(name)
+    return kind, with_tenant(name)
 
 
 # -- the answer ------------------------------------------------------------------------------------
@@ -144,7 +144,7 @@ def _answer(result: ForecastResult, limit: int) -> wire.ForecastAnswer:
         [_run(each) for each in result.runs[:limit]],
         pools[:limit],
         result.waiting,
-        _assumed(result),
+        _assumptions(result),
     )
 
 
@@ -162,7 +162,7 @@ def _queue(result: QueueResult) -> wire.QueueForecast:
     if is_known and (result.empty_ms is not None or left):
         unsure += result.sample_warnings
     return wire.QueueForecast(
-        shown(result.queue), result.waiting,
+        without_tenant(result.queue), result.waiting,
         _time(result.empty_ms) if is_known else None,
         result.most, _time(result.most_ms), left,
         round(result.growth, 1) if left and is_known else None,
@@ -177,7 +177,7 @@ def _run(result: RunResult) -> wire.RunForecast:
     elif is_known and (result.end_ms is not None or result.in_time is False):
         unsure += [*result.guesses, *result.sample_warnings]
     return wire.RunForecast(
-        result.what, shown(result.name), _time(result.start_ms),
+        result.what, without_tenant(result.name), _time(result.start_ms),
         _time(result.end_ms) if is_known else None,
         _time(result.due_ms),
         result.in_time if is_known else None, result.more_slots if is_known else None, unsure,
@@ -189,7 +189,7 @@ def _time(at_ms: float | None) -> Time | None:
     return None if at_ms is None else time_field(round(at_ms))
 
 
-def _assumed(result: ForecastResult) -> list[str]:
+def _assumptions(result: ForecastResult) -> list[str]:
     found = ["run times, failures and retries stay as they were recently"]
     if result.workers_change:
         found.append("workers come and go as in the last two days")

@@ -15,7 +15,7 @@ import msgspec
 
 from cluster.api.access.payload_redaction import shown_error
 from cluster.api.access.queue_scope import unique_key_of
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.jobs.unique_key_format import shown_key
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.created_by_tag import split_tags
@@ -112,7 +112,7 @@ def job_answer(
         text_id,
         text_id,
         spec.name,
-        shown(spec.queue),
+        without_tenant(spec.queue),
         spec.priority,
         lifecycle.STATUS[state],
         reason_of(view),
@@ -132,16 +132,16 @@ def job_answer(
         view.error_type or None,
         output_json(view.output),
         unique_key_of(spec.queue, shown_key(view.unique_key)) or None,
-        shown(view.schedule_id) or None,
+        without_tenant(view.schedule_id) or None,
         time_field(view.nominal_ms),
         spec.timeout_ms / 1000,
         time_field(view.expires_at_ms),
         _total_seconds(view),
         wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
         maker,
-        {shown(key.name): key.value for key in view.keys} or None,
+        {without_tenant(key.name): key.value for key in view.keys} or None,
         None if view.wants is None else _placement(view.wants, view.unmet),
-        *_noted(view.notes),
+        *_description_and_metadata(view.notes),
         _cost(view) if view.spent is not None or view.uses else None,
     )
 
@@ -153,7 +153,7 @@ def _cost(view: JobView) -> Any:
     return wire.CostAnswer(micros(spent.paid), micros(spent.wasted), uses)
 
 
-def _noted(text: bytes) -> tuple[str | None, dict[str, str] | None]:
+def _description_and_metadata(text: bytes) -> tuple[str | None, dict[str, str] | None]:
     if not text:
         return None, None
     notes = read_notes(text)

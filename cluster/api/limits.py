@@ -17,13 +17,13 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import OPERATE, READ_TENANT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
-from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
@@ -56,17 +56,17 @@ def _count_and_period(text: str) -> tuple[int, int]:
     """Parses a rate such as `10/s` into a count and a period in ms. Raises ProblemError."""
     found = _RATE.fullmatch(text)
     if found is None:
-        raise refuse("/rate", f"{text!r} is not a valid rate: write {RATE_TEXT}")
+        raise validation_error("/rate", f"{text!r} is not a valid rate: write {RATE_TEXT}")
     count, units, unit = found.groups()
     period_ms = int(units or 1) * UNITS_MS[unit]
     if not int(count) or not period_ms:
-        raise refuse(
+        raise validation_error(
             "/rate",
             "the count and the period of a rate must be above 0: "
             "to start no jobs, pause it instead",
         )
     if int(count) > COUNT_MAX or period_ms > PERIOD_MS_MAX:
-        raise refuse(
+        raise validation_error(
             "/rate",
             f"a rate may have a count of at most {COUNT_MAX} and a period of at most 30 days",
         )
@@ -81,7 +81,9 @@ def _rate(change: LimitChange, old: Rate) -> Rate | None:
         return NO_RATE
     if change.rate is UNSET:
         if not old.count:
-            raise refuse("/burst", "a burst belongs to a rate: give both `burst` and `rate`")
+            raise validation_error(
+                "/burst", "a burst belongs to a rate: give both `burst` and `rate`"
+            )
         count, period_ms = old.count, old.period_ms
     else:
         count, period_ms = _count_and_period(change.rate)
@@ -89,13 +91,13 @@ def _rate(change: LimitChange, old: Rate) -> Rate | None:
     try:
         return rate_of(count, period_ms, burst)
     except ValueError:
-        raise refuse(
+        raise validation_error(
             "/burst",
             "at this rate the burst would take more than a year to refill: use a smaller burst",
         ) from None
 
 
-class More(TypedDict, total=False):
+class ExtraLimitSettings(TypedDict, total=False):
     """Limit settings that only some subjects have. 0 clears one, and an omitted one is
     unchanged."""
 
@@ -109,19 +111,21 @@ class More(TypedDict, total=False):
 
 
 def limit_command(
-    services: Services, subject: Subject, change: LimitChange, **more: Unpack[More]
+    services: Services, subject: Subject, change: LimitChange, **more: Unpack[ExtraLimitSettings]
 ) -> SetLimit | None:
     """Builds the `SetLimit` command, or returns None if nothing is set. Raises ProblemError."""
     old = views.limit(services.raft.state, subject)
     rate, concurrency = _rate(change, old.rate), change.concurrency
     if concurrency == 0:
-        raise refuse(
+        raise validation_error(
             "/concurrency",
             "the concurrency limit must be at least 1, because with 0 nothing would ever run: "
             "pause it instead",
         )
     if more.get("probe_ms") and not more.get("breaker", old.breaker):
-        raise refuse("/probe_seconds", "probe_seconds needs a circuit breaker: set `breaker` too")
+        raise validation_error(
+            "/probe_seconds", "probe_seconds needs a circuit breaker: set `breaker` too"
+        )
     if rate is None and concurrency is UNSET and not more:
         return None
     require_level(services.raft.feature_level, SHARING, "limits need")
@@ -130,7 +134,7 @@ def limit_command(
 
 
 async def set_limit(
-    services: Services, subject: Subject, change: LimitChange, **more: Unpack[More]
+    services: Services, subject: Subject, change: LimitChange, **more: Unpack[ExtraLimitSettings]
 ) -> Limit:
     """Applies a change to a limit and returns the resulting limit. Raises ProblemError."""
     command = limit_command(services, subject, change, **more)
@@ -145,7 +149,8 @@ async def set_limit(
 def limit_answer(services: Services, limit: Limit) -> LimitView:
     running = views.running_with(services.raft.state, limit.subject) if limit.value else None
     return LimitView(
-        shown(limit.name), limit.value or None, limit.concurrency or None, rate_text(limit.rate),
+        without_tenant(limit.name), limit.value or None, limit.concurrency or None,
+        rate_text(limit.rate),
         limit.rate.burst or None, limit.weight or None, bool(limit.paused_ms),
         limit.note or None, running, *breaker_texts(services, limit),
     )  # fmt: skip
@@ -168,12 +173,12 @@ def subject_of(call: Call[Any, Any]) -> Subject:
     for text in (key, value):
         check_label(text, "")
         if len(text) > LABEL_CHARACTERS_MAX:
-            raise refuse(
+            raise validation_error(
                 "",
                 "the name or value of a limit key is too long: each may have at most "
                 f"{LABEL_CHARACTERS_MAX} characters",
             )
-    return Subject("key", own(key), value)
+    return Subject("key", with_tenant(key), value)
 
 
 @routes.add("GET", "/v1/limits", "List the limits of keys", need=READ_TENANT)
@@ -189,14 +194,14 @@ async def list_limits(call: Call[None, PageQuery]) -> Page[LimitView]:
     )
 
 
-def _shown(call: Call[None, Query]) -> LimitView:
+def _limit_response(call: Call[None, Query]) -> LimitView:
     return limit_answer(call.services, views.limit(call.services.raft.state, subject_of(call)))
 
 
 async def _put(call: Call[LimitRequest, Query]) -> LimitView:
     body, subject = call.body, subject_of(call)
     change = LimitChange(body.concurrency, body.rate, body.burst)
-    more = More(weight=body.weight or 0, breaker=body.breaker or 0)
+    more = ExtraLimitSettings(weight=body.weight or 0, breaker=body.breaker or 0)
     more["probe_ms"] = int((body.probe_seconds or 0) * 1000)
     return limit_answer(call.services, await set_limit(call.services, subject, change, **more))
 
@@ -238,7 +243,7 @@ async def resume_key(call: Call[Empty, Query]) -> LimitView:
     problems=("feature_level",),
 )
 async def show_limit(call: Call[None, Query]) -> LimitView:
-    return _shown(call)
+    return _limit_response(call)
 
 
 @routes.add(
@@ -271,7 +276,7 @@ async def delete_limit(call: Call[None, Query]) -> None:
     problems=("feature_level",),
 )
 async def show_value_limit(call: Call[None, Query]) -> LimitView:
-    return _shown(call)
+    return _limit_response(call)
 
 
 @routes.add(
@@ -297,5 +302,5 @@ async def delete_value_limit(call: Call[None, Query]) -> None:
 
 
 async def _remove_limit(call: Call[None, Query]) -> None:
-    none = More(weight=0, breaker=0, probe_ms=0)
+    none = ExtraLimitSettings(weight=0, breaker=0, probe_ms=0)
     await set_limit(call.services, subject_of(call), LimitChange(None, None, None), **none)

@@ -11,7 +11,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import while_connected
@@ -19,7 +19,7 @@ from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import locks as views
@@ -57,13 +57,14 @@ def _answer(row: Lock, owner: str = "") -> wire.LockView:
         for each in row.holders
     ]  # fmt: skip
     return wire.LockView(
-        shown(row.name), one.owner, one.fence, time_field(one.since_ms), time_field(one.expires_ms),
+        without_tenant(row.name), one.owner, one.fence, time_field(one.since_ms),
+        time_field(one.expires_ms),
         one.ttl_ms / 1000, [each.owner for each in row.queue], row.size, max(row.free, 0), holders,
     )  # fmt: skip
 
 
 def _name(call: Call[Any, Any]) -> str:
-    return own(check_label(call.path("name"), "/name"))
+    return with_tenant(check_label(call.path("name"), "/name"))
 
 
 @routes.add(
@@ -100,11 +101,13 @@ async def get_lock(call: Call[None, Query]) -> wire.LockView:
 async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
     services, body, name = call.services, call.body, _name(call)
     require_links(services)
-    until_ms = services.clock.now_ms() + ms(body.wait_seconds) if body.wait_seconds else 0
-    command = AcquireLock(name, body.owner, ms(body.ttl_seconds), until_ms)
+    until_ms = services.clock.now_ms() + to_ms(body.wait_seconds) if body.wait_seconds else 0
+    command = AcquireLock(name, body.owner, to_ms(body.ttl_seconds), until_ms)
     result = await services.proposer.propose(command)
     if result is Rejected.CONFLICT:
-        circle = " -> ".join(map(shown, views.lock_circle(services.raft.state, name, body.owner)))
+        circle = " -> ".join(
+            map(without_tenant, views.lock_circle(services.raft.state, name, body.owner))
+        )
         raise ProblemError(
             "lock_circle",
             f"the lock owner {body.owner!r} would wait for itself (a deadlock) through the locks "
@@ -167,7 +170,7 @@ def _locked(row: Lock | None) -> ProblemError:
 )
 async def renew_lock(call: Call[wire.LockRenewal, Query]) -> wire.LockView:
     name, body = _name(call), call.body
-    await _own(call.services, RenewLock(name, body.owner, ms(body.ttl_seconds)))
+    await _propose_as_holder(call.services, RenewLock(name, body.owner, to_ms(body.ttl_seconds)))
     row = views.lock(call.services.raft.state, name)
     if row is None or row.find(body.owner) is None:
         raise ProblemError("lock_lost", "the lock was released right after it was renewed")
@@ -199,10 +202,10 @@ async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
     problems=("lock_lost",),
 )
 async def give_back(call: Call[None, OwnerQuery]) -> None:
-    await _own(call.services, ReleaseLock(_name(call), call.query.owner))
+    await _propose_as_holder(call.services, ReleaseLock(_name(call), call.query.owner))
 
 
-async def _own(services: Services, command: RenewLock | ReleaseLock) -> None:
+async def _propose_as_holder(services: Services, command: RenewLock | ReleaseLock) -> None:
     result = await services.proposer.propose(command)
     if result is Rejected.STALE_ATTEMPT:
         raise ProblemError(

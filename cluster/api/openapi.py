@@ -50,7 +50,7 @@ RESPONSE_HEADER_OF = {
 
 def build_document(table: Iterable[Endpoint], version: str) -> dict[str, Any]:
     """Builds the OpenAPI document for these endpoints."""
-    rows = sorted(table, key=_place)
+    rows = sorted(table, key=_tag_order)
     types: list[Any] = [Problem, str]
     for row in rows:
         types += [t for t in (row.body, row.answer, row.query) if t is not None]
@@ -75,7 +75,7 @@ def build_document(table: Iterable[Endpoint], version: str) -> dict[str, Any]:
     }
 
 
-def _place(row: Endpoint) -> tuple[bool, int]:
+def _tag_order(row: Endpoint) -> tuple[bool, int]:
     known = row.tag in TAGS_FIRST
     return row.tag in TAGS_LAST, TAGS_FIRST.index(row.tag) if known else len(TAGS_FIRST)
 
@@ -101,7 +101,7 @@ def _operation(
     if row.body is not None:
         schema = by_type[repr(row.body)]
         if row.changes:
-            schema = _changing(row.body.__name__, components)
+            schema = _patch_variant(row.body.__name__, components)
         operation["requestBody"] = {
             "required": not row.body_optional,
             "content": {media: {"schema": schema} for media in row.media},
@@ -221,14 +221,14 @@ def _successes(row: Endpoint, by_type: dict[str, Any]) -> dict[str, Any]:
             schema = found[0] if len(found) == 1 else {"anyOf": found}
             success["content"] = {"application/json": {"schema": schema}}
         elif row.gives:
-            success["content"] = {row.gives: _bare(row.gives)}
+            success["content"] = {row.gives: _untyped_body(row.gives)}
         if row.past:
             headers.update(_header_refs([PAST]))
         successes[str(status)] = success
     return successes
 
 
-def _bare(media: str) -> dict[str, Any]:
+def _untyped_body(media: str) -> dict[str, Any]:
     """Describes a body that has no struct type. In OpenAPI 3.1, binary bodies have no schema."""
     if media == "application/json":
         return {"schema": {"type": "object"}}
@@ -249,7 +249,7 @@ def _tuples_as_lists(schema: Any) -> None:
             _tuples_as_lists(each)
 
 
-def _changing(name: str, components: dict[str, Any]) -> dict[str, Any]:
+def _patch_variant(name: str, components: dict[str, Any]) -> dict[str, Any]:
     """Returns a reference to the PATCH variant of a component. No field is required or has a
     default, and null resets a field. Nested objects get the same treatment."""
     changed = f"{name}Changes"
@@ -280,7 +280,7 @@ def _changing_object(kind: dict[str, Any], components: dict[str, Any]) -> dict[s
     name = kind.get("$ref", "").rpartition("/")[2]
     if name in REPLACED or "properties" not in components.get(name, {}):
         return kind
-    return _changing(name, components)
+    return _patch_variant(name, components)
 
 
 # -- component schemas -----------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, ReadQuery
 from cluster.api.errors import refusal
 from cluster.api.jobs.lookup_and_listing import cursor_of, fitting_answers, place_in
@@ -78,7 +78,7 @@ async def page_of_rows(
 
 def named_row(call: Call[Any, Any], table: NamedRows[R]) -> R:
     """Returns the row whose name is in the URL. Raises ProblemError if there is none."""
-    row = table.find(own(call.path("name")))
+    row = table.find(with_tenant(call.path("name")))
     if row is None:
         raise refusal(Rejected.UNKNOWN, about=table)
     return row

@@ -99,7 +99,7 @@ async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
     try:
         if own:
             async with services.full_scan_lock:
-                found = await used_files(services.raft, keys.opened if keys.is_on else None, own)
+                found = await used_files(services.raft, keys.decrypt if keys.is_on else None, own)
     except (StateScanError, OSError) as error:
         raise ProblemError("overloaded", str(error)) from None
     if marks_of(services).cleans != cleans:  # A split has removed references during the scan.

@@ -16,14 +16,14 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import cursor_of, place_in
 from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts, live_by_filter
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
-from cluster.api.limits import More, limit_command, set_limit
+from cluster.api.limits import ExtraLimitSettings, limit_command, set_limit
 from cluster.api.pagination import CURSOR_CHARACTERS_MAX
 from cluster.api.shared_query_types import PageQuery
 from cluster.api.undo.begin_undoable_operation import open_undo
@@ -58,12 +58,12 @@ def _queue(services: Services, view: QueueView, due_ms: int | None) -> wire.Queu
     limit = views.limit(services.raft.state, Subject("queue", view.name))
     waits_ms = max(services.clock.now_ms() - due_ms, 0) if due_ms is not None else None
     return wire.QueueView(
-        shown(view.name), view.scheduled, view.ready, view.retrying, view.running,
+        without_tenant(view.name), view.scheduled, view.ready, view.retrying, view.running,
         waits_ms / 1000 if waits_ms is not None else None,
         bool(setting.paused_ms), time_field(setting.paused_ms), setting.note or None,
-        setting.jobs_max or None, *limit_texts(limit), shown(limit.fair_by) or None,
+        setting.jobs_max or None, *limit_texts(limit), without_tenant(limit.fair_by) or None,
         limit.weight or None, limit.aging_ms / 1000 or None, limit.by_deadline,
-        shown(limit.sticky_by) or None,
+        without_tenant(limit.sticky_by) or None,
     )  # fmt: skip
 
 
@@ -86,7 +86,7 @@ def name_of(call: Call[Any, Any]) -> str:
             "a tenant's key cannot address all queues at once: a tenant pauses its queues one by "
             "one, by their names",
         )
-    name = own(name)
+    name = with_tenant(name)
     require_queue(name)
     return name
 
@@ -107,10 +107,10 @@ async def list_queues(call: Call[None, QueuesQuery]) -> Page[wire.QueueView]:
 
 @routes.add("GET", "/v1/queues/{name}", "Show a queue", need=READ_QUEUE)
 async def get_queue(call: Call[None, Query]) -> wire.QueueView:
-    return await _shown(call.services, name_of(call))
+    return await _queue_response(call.services, name_of(call))
 
 
-async def _shown(services: Services, name: str) -> wire.QueueView:
+async def _queue_response(services: Services, name: str) -> wire.QueueView:
     """Returns the API form of one queue. An unused queue is shown as empty."""
     (answer,) = await _answers(services, [views.queue(services.raft.state, name)])
     return answer
@@ -125,7 +125,7 @@ async def _shown(services: Services, name: str) -> wire.QueueView:
 )
 async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
     name, jobs_max = name_of(call), call.body.jobs_max
-    more = _more(call.body)
+    more = _extra_settings(call.body)
     limits = jobs_max, call.body.concurrency, call.body.rate, call.body.burst
     if name == EVERY and (more or any(each is not UNSET for each in limits)):
         raise ProblemError(
@@ -137,7 +137,7 @@ async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
     limit_command(call.services, subject, call.body, **more)  # validates before any change
     await set_control(call.services, "queue", name, call.body, bound)
     await set_limit(call.services, subject, call.body, **more)
-    return await _shown(call.services, name)
+    return await _queue_response(call.services, name)
 
 
 @routes.add(
@@ -152,7 +152,7 @@ async def pause_queue(call: Call[wire.QueuePauseRequest, Query]) -> wire.QueueVi
     await set_control(
         call.services, "queue", name, wire.TaskChange(paused=True, note=note_of(call.body))
     )
-    return await _shown(call.services, name)
+    return await _queue_response(call.services, name)
 
 
 @routes.add(
@@ -165,7 +165,7 @@ async def pause_queue(call: Call[wire.QueuePauseRequest, Query]) -> wire.QueueVi
 async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
     name = name_of(call)
     await set_control(call.services, "queue", name, wire.TaskChange(paused=False))
-    return await _shown(call.services, name)
+    return await _queue_response(call.services, name)
 
 
 @routes.add(
@@ -194,11 +194,11 @@ async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQ
 # -- saying it -----------------------------------------------------------------------------------
 
 
-def _more(change: wire.QueueChange) -> More:
+def _extra_settings(change: wire.QueueChange) -> ExtraLimitSettings:
     """Returns the fairness and ordering settings that the request changes."""
-    more = More()
+    more = ExtraLimitSettings()
     if change.fair_by is not UNSET:
-        more["fair_by"] = own(change.fair_by or "")
+        more["fair_by"] = with_tenant(change.fair_by or "")
     if change.weight is not UNSET:
         more["weight"] = change.weight or 0
     if change.aging_seconds is not UNSET:
@@ -206,7 +206,7 @@ def _more(change: wire.QueueChange) -> More:
     if change.by_deadline is not UNSET:
         more["by_deadline"] = change.by_deadline
     if change.sticky_by is not UNSET:
-        more["sticky_by"] = own(change.sticky_by or "")
+        more["sticky_by"] = with_tenant(change.sticky_by or "")
     return more
 
 

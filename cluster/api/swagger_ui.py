@@ -89,7 +89,7 @@ class Document:
     local=True,
 )
 async def get_openapi(call: Call[None, Query]) -> web.Response:
-    body, etag = await call.kept(Document).get()
+    body, etag = await call.singleton(Document).get()
     headers = {"Content-Type": "application/json", "ETag": etag, "Cache-Control": "no-cache"}
     if call.request.headers.get("If-None-Match") == etag:
         return web.Response(status=304, headers=headers)

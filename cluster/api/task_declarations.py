@@ -17,9 +17,9 @@ from msgspec.structs import asdict, replace
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO, prefix_of
-from cluster.api.access.queue_scope import ANY, offered
+from cluster.api.access.queue_scope import ANY, served_queues
 from cluster.api.access.role_permissions import WORK
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.request_body_decoding import escape
@@ -33,7 +33,7 @@ from cluster.api.jobs.declared_task_defaults import (
     tenant_and_queue,
     variants_of,
 )
-from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.api.schedules.task_defaults_sync import follow_at_once
 from cluster.machine.command_results import Rejected
@@ -78,8 +78,8 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
         tasks[task] = _checked(services, request, task, options, refused)
         await slices.step()
     changed: dict[str, None] = {}
-    for tenant, names in _portions([*queues], [*tasks]):
-        async with call.kept(Writing):
+    for tenant, names in _task_chunks([*queues], [*tasks]):
+        async with call.singleton(Writing):
             commands: dict[str, PutDeclaration] = {}
             for task in names:
                 await slices.step()
@@ -108,7 +108,9 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
     return wire.DeclareAnswer([*changed], refused)
 
 
-def _portions(tenants: Sequence[str], tasks: Sequence[str]) -> Iterator[tuple[str, Sequence[str]]]:
+def _task_chunks(
+    tenants: Sequence[str], tasks: Sequence[str]
+) -> Iterator[tuple[str, Sequence[str]]]:
     for tenant in tenants:
         for start in range(0, len(tasks), TASKS_AT_ONCE):
             yield tenant, tasks[start : start + TASKS_AT_ONCE]
@@ -120,7 +122,7 @@ def _by_tenant(services: Services, queues: Sequence[str]) -> dict[str, tuple[str
     for place, queue in enumerate(queues):
         check_label(queue, f"/queues/{place}")
     found: dict[str, set[str]] = {}
-    for queue in offered(queues):
+    for queue in served_queues(queues):
         tenant, name = tenant_and_queue(services, queue.removeprefix(WHO.get().prefix))
         if name != ANY or not WHO.get().queues:  # `red.*` is a name to the dispatcher, no pattern
             found.setdefault(tenant, set()).add(name)
@@ -147,7 +149,7 @@ def _checked(
     try:
         if options.queue is not None:
             check_label(options.queue, "/queue")
-            if not WHO.get().sees(own(options.queue)):
+            if not WHO.get().sees(with_tenant(options.queue)):
                 options = replace(options, queue=None)  # The other options still apply.
         if options.on_success or options.on_failure:
             _require_readable(_encode(options))
@@ -165,12 +167,12 @@ def _checked(
         # A cost may belong to a key that only the submitter knows.
         keys = options.keys or {}
         costs = {key: cost for key, cost in (options.costs or {}).items() if key in keys}
-        served = offered(request.queues[:1])[0].removeprefix(WHO.get().prefix)
+        served = served_queues(request.queues[:1])[0].removeprefix(WHO.get().prefix)
         fields = {**asdict(options), "queue": served, "costs": costs}
         given = {name: value for name, value in fields.items() if value is not None}
         callback_of(CallbackRequest(name=task, **given), "", services.settings)
     except ProblemError as problem:
-        raise problem.under(f"/tasks/{escape(task)}") from None
+        raise problem.with_pointer_prefix(f"/tasks/{escape(task)}") from None
     return options
 
 
@@ -180,11 +182,13 @@ def _require_readable(text: bytes) -> None:
     if len(text) > DEFINITION_BYTES_MAX:
         return  # it will not be stored
     if is_too_deep(text):
-        raise refuse("", f"The options are nested too deeply. {NESTED_MAX} levels are allowed.")
+        raise validation_error(
+            "", f"The options are nested too deeply. {NESTED_MAX} levels are allowed."
+        )
     try:
         msgspec.json.decode(text)
     except msgspec.DecodeError as error:
-        raise refuse(
+        raise validation_error(
             "",
             f"The payload of a follow-up job has a value that JSON clients cannot read ({error}). "
             "Send that value as a string.",
@@ -234,7 +238,7 @@ def _without_prefix(job: Any, prefix: str) -> Any:
     return replace(job, **changes)
 
 
-def _meaning(variant: Variant) -> tuple[bytes, bool, bool]:
+def _variant_identity(variant: Variant) -> tuple[bytes, bool, bool]:
     return _encode(variant.options), variant.routes, variant.confined
 
 
@@ -243,8 +247,8 @@ def _merged(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
     changes."""
     if not old and new.options == NO_OPTIONS:
         return None
-    meaning, queues = _meaning(new), set(new.queues)
-    same = {queue for each in old if _meaning(each) == meaning for queue in each.queues}
+    meaning, queues = _variant_identity(new), set(new.queues)
+    same = {queue for each in old if _variant_identity(each) == meaning for queue in each.queues}
     taken = {queue for each in old for queue in each.queues}
     if not replaces:
         queues = set() if ANY in taken else queues - taken
@@ -257,8 +261,8 @@ def _merged(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
         for each in old
         if (left := tuple(queue for queue in each.queues if queue not in queues))
     ]
-    kept = [queue for each in others if _meaning(each) == meaning for queue in each.queues]
-    others = [each for each in others if _meaning(each) != meaning]
+    kept = [queue for each in others if _variant_identity(each) == meaning for queue in each.queues]
+    others = [each for each in others if _variant_identity(each) != meaning]
     return (*others, replace(new, queues=(*kept, *sorted(queues))))
 
 

@@ -18,9 +18,9 @@ from cluster.api.access.tenant_name_prefixes import shown_task
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.limits import More, breaker_texts, limit_command, set_limit
+from cluster.api.limits import ExtraLimitSettings, breaker_texts, limit_command, set_limit
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.queues import limit_texts, note_of, set_control
 from cluster.api.schedules.task_defaults_sync import follow_at_once
@@ -46,8 +46,8 @@ class TasksQuery(NamesQuery, forbid_unknown_fields=True, frozen=True):
     limited: bool = False
 
 
-def _more(change: wire.NameChange) -> More:
-    more = More()
+def _extra_settings(change: wire.NameChange) -> ExtraLimitSettings:
+    more = ExtraLimitSettings()
     if change.breaker is not UNSET:
         more["breaker"] = change.breaker or 0
     if change.probe_seconds is not UNSET:
@@ -69,7 +69,7 @@ def task_of(call: Call[Any, Any]) -> str:
         return given
     if len(name := named(tenant, task)) > LABEL_CHARACTERS_MAX:
         message = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"
-        raise refuse("/name", message)
+        raise validation_error("/name", message)
     return name
 
 
@@ -139,10 +139,10 @@ async def change_task(call: Call[wire.NameChange, Query]) -> wire.TaskNameView:
     name = task_of(call)
     subject = Subject("task", name)
     limit_command(
-        call.services, subject, call.body, **_more(call.body)
+        call.services, subject, call.body, **_extra_settings(call.body)
     )  # validates before any change
     await set_control(call.services, "task", name, call.body)
-    await set_limit(call.services, subject, call.body, **_more(call.body))
+    await set_limit(call.services, subject, call.body, **_extra_settings(call.body))
     return task_answer(call.services, name)
 
 

@@ -14,7 +14,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ, READ_PAYLOADS, SUBMIT
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError
@@ -192,12 +192,12 @@ def _parts(payload: bytes, task: str) -> LabPayload:
     return parts
 
 
-def _shown(parts: LabPayload) -> Raw:
+def _payload_or_null(parts: LabPayload) -> Raw:
     return parts.payload if isinstance(parts.payload, Raw) else NULL
 
 
 def _job(services: Services, view: JobView) -> LabJob:
-    parts = _parts(plain(services, view.payload), view.spec.name)
+    parts = _parts(decrypt_payload(services, view.payload), view.spec.name)
     waits = view.state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
     due = time_field(view.run_at_ms)
     return LabJob(
@@ -205,7 +205,7 @@ def _job(services: Services, view: JobView) -> LabJob:
         job_id=str(view.id),
         name=str(parts.name),
         job_type=parts.job_type,
-        payload=_shown(parts),
+        payload=_payload_or_null(parts),
         status=lifecycle.STATUS[view.state],
         priority=view.spec.priority,
         attempt=view.attempt,
@@ -226,13 +226,13 @@ def _job(services: Services, view: JobView) -> LabJob:
 
 
 def _recurring(services: Services, view: ScheduleView) -> LabJob:
-    parts = _parts(plain(services, view.payload), view.spec.name)
+    parts = _parts(decrypt_payload(services, view.payload), view.spec.name)
     return LabJob(
         id=view.id,
         job_id=view.id,
         name=str(parts.name),
         job_type=parts.job_type,
-        payload=_shown(parts),
+        payload=_payload_or_null(parts),
         status="paused" if view.paused else "pending",
         priority=view.spec.priority,
         attempt=0,

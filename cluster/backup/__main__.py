@@ -25,10 +25,16 @@ from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .archived_log_coverage import reach
 from .errors import BackupError
-from .listing import chosen, earlier_backup_with_more_history, folder_of, has_log, listed
+from .listing import (
+    choose_backup,
+    earlier_backup_with_more_history,
+    folder_of,
+    has_log,
+    list_backups,
+)
 from .log_archive import Target, utc
 from .manifest import Manifest
-from .object_store import fetched, fetched_log, is_address
+from .object_store import fetched_log, is_address, local_copy
 from .open_compressed_backup import open_bundle
 from .restore import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, Restored, allows_fencing, restore, verify
 from .tar_format import Bundle
@@ -57,12 +63,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) -> Any:
     """Run the command and return its JSON output. Downloads go to `folder`."""
     if args.command == "list":
-        return [one.json_entry() for one in listed(args.file)]
+        return [one.json_entry() for one in list_backups(args.file)]
     settings = Settings.load(node_flags, os.environ) if args.command == "restore" else None
     index, at_ms = _bounds(args) if settings is not None else (0, 0)
     if settings is not None and args.fence_above:
         _check_fence(args.fence_above, settings)
-    choice = chosen(args.file, index, at_ms)
+    choice = choose_backup(args.file, index, at_ms)
     file = args.file if choice is None else choice.at
     log = args.log
     if log is None and (settings is None or choice is not None or index or at_ms):
@@ -71,13 +77,16 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
         raise _WrongArgument(
             "--to-index and --to-time need --log FOLDER, the folder of the archived log to replay"
         )
-    with open_bundle(fetched(file, folder)) as bundle:
+    with open_bundle(local_copy(file, folder)) as bundle:
         manifest = bundle.manifest
         output: dict[str, Any] = {"at": file, "created_at": utc(manifest.created_ms)}
         output["manifest"] = msgspec.to_builtins(manifest)
         if manifest.history_lacks:
             better = None if choice is None else earlier_backup_with_more_history(choice, manifest)
-            _warn(_lacking(manifest) + (f"; {better.at} has more finished jobs" if better else ""))
+            _warn(
+                _describe_gaps(manifest)
+                + (f"; {better.at} has more finished jobs" if better else "")
+            )
         target = None
         if log is not None:
             kept = fetched_log(log, folder, manifest.index)
@@ -108,14 +117,14 @@ def _verified(bundle: Bundle, target: Target | None, *, is_asked: bool) -> dict[
         raise BackupError(found.trouble)
     if found.trouble:
         _warn(f"the backup is good, but {found.trouble}")
-    return figures | {"log": {"at": target.where, **asdict(found)}}
+    return figures | {"log": {"at": target.location, **asdict(found)}}
 
 
 def _warn(text: str) -> None:
     print(f"quorate: {without_credentials(text)}", file=sys.stderr)
 
 
-def _lacking(manifest: Manifest) -> str:
+def _describe_gaps(manifest: Manifest) -> str:
     stretches = ", ".join(f"{first} to {last}" for first, last in manifest.history_lacks or ())
     return (
         f"the backup's history lacks finished jobs of log entries {stretches}, because the "

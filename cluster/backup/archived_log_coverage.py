@@ -17,10 +17,10 @@ from cluster.machine.commands import decode_batch
 from cluster.machine.state import State
 
 from .errors import BackupError
-from .listing import ListedBackup, listed
+from .listing import ListedBackup, list_backups
 from .log_archive import Replayed, Target, read_entries, readable_files, replay, utc
 from .manifest import STATE
-from .object_store import fetched
+from .object_store import local_copy
 from .open_compressed_backup import open_bundle
 
 
@@ -59,7 +59,8 @@ def _missing_before(state: State, index: int, target: Target) -> str:
         return ""
     at = utc(decode_batch(newest[2]).now_ms)
     return (
-        f"the archived log in {target.where} ends at index {newest[0]}, {at}, before this backup: "
+        f"the archived log in {target.location} ends at index {newest[0]}, {at}, before "
+        "this backup: "
         "its newest files are missing"
     )
 
@@ -77,30 +78,31 @@ def replay_to_the_end(
         newer = _newer(state, index, cluster_id, target)
         if newer is None:
             raise
-        raise BackupError(f"{error}; or restore from a newer backup, {_shown(newer)}") from error
+        raise BackupError(f"{error}; or restore from a newer backup, {_label(newer)}") from error
     if target.index or target.at_ms:
         return
     newer = _newer(state, index, cluster_id, target)
     if newer is not None:
         raise BackupError(
-            f"the archived log in {target.where} ends at index {index}, {utc(state.now_ms)}: what "
-            f"came after it is missing. Begin with a newer backup, {_shown(newer)}, or give "
+            f"the archived log in {target.location} ends at index {index}, "
+            f"{utc(state.now_ms)}: what "
+            f"came after it is missing. Begin with a newer backup, {_label(newer)}, or give "
             f"--to-index {index} if you want the older state"
         )
 
 
-def _shown(backup: ListedBackup) -> str:
+def _label(backup: ListedBackup) -> str:
     return f"{backup.at} (index {backup.index}, {utc(backup.created_ms)})"
 
 
 def _newer(state: State, index: int, cluster_id: str, target: Target) -> ListedBackup | None:
     """Return the newest full backup in the log's folder that has a later state of the same cluster
     and is not after the target."""
-    for backup in reversed(listed(target.where)):
+    for backup in reversed(list_backups(target.location)):
         is_wanted = (not target.index or backup.index <= target.index) and (
             not target.at_ms or backup.created_ms <= target.at_ms
         )
-        if is_wanted and backup.index > index and backup.folder == target.where.rstrip("/"):
+        if is_wanted and backup.index > index and backup.folder == target.location.rstrip("/"):
             found = _digest(backup, target.folder)
             if found is None or (found[0] == cluster_id and found[1] != state.digest):
                 return backup
@@ -120,7 +122,7 @@ def digest_of(backup: ListedBackup, scratch: Path) -> tuple[str, int]:
     """Return a backup's cluster id and state digest. Not every log entry changes the digest, so an
     earlier backup may have the same one. Raises BackupError."""
     try:
-        with open_bundle(fetched(backup.at, scratch)) as bundle, bundle.open(STATE) as file:
+        with open_bundle(local_copy(backup.at, scratch)) as bundle, bundle.open(STATE) as file:
             _, _, _, chunks = read_copy(file)
             return bundle.manifest.cluster_id, snapshot.digest_in(chunks)
     except (SnapshotFileError, ValueError, OSError) as error:

@@ -234,7 +234,7 @@ class HistoryRestorer:
         self._store.close()
 
 
-def lacking(manifest: Manifest) -> list[Gap]:
+def missing_ranges(manifest: Manifest) -> list[Gap]:
     """Return the log ranges whose finished jobs are missing from the backup."""
     stretches = manifest.history_lacks or ()
     if not manifest.has_history:

@@ -22,7 +22,7 @@ FILE = "backup-places.json"
 log = logging.getLogger("quorate.backup")
 
 
-class Places(msgspec.Struct, frozen=True):
+class Destinations(msgspec.Struct, frozen=True):
     """The backup folder ("" for none), and a hash of the store's URL, which may contain a
     password."""
 
@@ -30,21 +30,21 @@ class Places(msgspec.Struct, frozen=True):
     store: str
 
     @classmethod
-    def of(cls, folder: Path | None, store: str) -> Places:
+    def of(cls, folder: Path | None, store: str) -> Destinations:
         return cls(str(folder or ""), hashlib.sha256(store.encode()).hexdigest() if store else "")
 
 
-def noted(data: Path) -> Places | None:
+def read_destinations(data: Path) -> Destinations | None:
     """Return the recorded destinations, or None if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode((data / FILE).read_bytes(), type=Places)
+        return msgspec.json.decode((data / FILE).read_bytes(), type=Destinations)
     except (OSError, msgspec.MsgspecError):
         return None
 
 
-def note(data: Path, places: Places) -> None:
+def note(data: Path, places: Destinations) -> None:
     """Record the destinations durably. A failure is only logged, and the old record stays."""
-    if noted(data) == places:
+    if read_destinations(data) == places:
         return
     try:
         write_file(FILES, data / FILE, msgspec.json.encode(places) + b"\n")

@@ -19,11 +19,11 @@ from typing import BinaryIO, Protocol
 
 import msgspec
 
-from cluster.history.transfer.gaps import between, without
+from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 
 from .atomic_files import PART, make_folder, replace_file
 from .errors import BackupError
-from .log_archive import kept_files, last_index, needed
+from .log_archive import files_after, kept_files, last_index
 from .manifest import Manifest
 from .open_compressed_backup import manifest_of
 
@@ -49,7 +49,7 @@ class BackupFolder:
         self.holdings = HistoryRangeCache(lambda name: (self.folder / name).open("rb"))
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         return str(self.folder)
 
     def mark(self) -> bytes | None:
@@ -67,7 +67,7 @@ class BackupFolder:
     def reach(self, *, exact: bool) -> int:
         """Return the highest log index in the folder, or 0 if it is empty. Unless `exact`, this
         uses only file names, which give just the first index of a log file. Raises OSError."""
-        fulls = self.fulls()
+        fulls = self.full_backups()
         files = kept_files(self.folder) if self.folder.is_dir() else []
         newest = files[-1] if files else None
         ends = [fulls[-1].index if fulls else 0, newest.first if newest is not None else 0]
@@ -86,7 +86,7 @@ class BackupFolder:
     def path_for(self, index: int, created_ms: int) -> Path:
         return self.folder / f"full-{index:020d}-{created_ms:014d}.tar"
 
-    def fulls(self) -> list[FullBackup]:
+    def full_backups(self) -> list[FullBackup]:
         """List the full backups, oldest first. Raises OSError."""
         if not self.folder.is_dir():
             return []
@@ -97,14 +97,14 @@ class BackupFolder:
         """Delete all but the newest `keep` full backups, and the log that only older ones need. A
         backup with finished jobs that no newer one has is kept. Returns the deleted paths; raises
         OSError."""
-        fulls = self.fulls()
+        fulls = self.full_backups()
         if not fulls:
             return []
-        spared = self.holdings.spared([full.path.name for full in fulls], keep)
+        spared = self.holdings.backups_to_retain([full.path.name for full in fulls], keep)
         gone = [full.path for full in fulls[:-keep] if full.path.name not in spared]
         files = kept_files(self.folder)
         oldest = fulls[-keep:][0].index
-        wanted = {path for path in needed(files, oldest) if not _is_abandoned(path, oldest)}
+        wanted = {path for path in files_after(files, oldest) if not _is_abandoned(path, oldest)}
         gone += [file.path for file in files if file.path not in wanted]
         for path in gone:
             path.unlink(missing_ok=True)
@@ -149,7 +149,7 @@ class HistoryRangeCache:
                     self._known[name] = []
         return self._known[name]
 
-    def spared(self, names: Sequence[str], keep: int) -> set[str]:
+    def backups_to_retain(self, names: Sequence[str], keep: int) -> set[str]:
         """Return the backups, other than the last `keep`, with finished jobs that no later one
         has."""
         gone, left = names[:-keep], names[-keep:]
@@ -160,7 +160,7 @@ class HistoryRangeCache:
         found = set()
         for name in reversed(gone):
             own = self.of(name) or []
-            if without(own, has):
+            if subtract_ranges(own, has):
                 found.add(name)
                 has += own
         return found
@@ -170,7 +170,7 @@ def covered_ranges(manifest: Manifest) -> IndexRanges | None:
     """Return the log index ranges that a backup's history covers, or None if it has no history."""
     if not manifest.has_history:
         return None
-    return [*between(manifest.index, manifest.history_lacks or ())]
+    return [*complete_ranges(manifest.index, manifest.history_lacks or ())]
 
 
 # -- one incarnation per folder --------------------------------------------------------------------
@@ -191,7 +191,7 @@ class FolderOwner(msgspec.Struct, frozen=True):
     epoch: int
     folders: tuple[str, ...]
 
-    def knows(self, mark: FolderOwner) -> bool:
+    def is_same_cluster(self, mark: FolderOwner) -> bool:
         """Return whether this is the cluster that wrote `mark`. A cluster remembers only 64 removed
         members, but the mark is updated long before that matters."""
         return set(mark.folders) <= set(self.folders)
@@ -204,7 +204,7 @@ class MarkedFolder(Protocol):
     """A backup folder with an owner file, on disk or in an object store. All methods block."""
 
     @property
-    def where(self) -> str: ...
+    def location(self) -> str: ...
     def mark(self) -> bytes | None: ...
     def put_mark(self, data: bytes) -> None: ...
     def reach(self, *, exact: bool) -> int: ...
@@ -230,7 +230,7 @@ def ownership_refusal(mark: FolderOwner | None, reach: int, own: FolderOwner, ap
     `mark` is the folder's owner, if any, and `reach` is its highest log index. `applied` is the
     cluster's applied index.
     """
-    if mark is not None and not own.knows(mark):
+    if mark is not None and not own.is_same_cluster(mark):
         return "they were written by nodes with other data folders"
     if reach > applied:
         return f"they reach log index {reach}, but this cluster is only at {applied}"

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
-from cluster.history.transfer.gaps import without
+from cluster.history.transfer.gaps import subtract_ranges
 
 from .atomic_files import PART
 from .errors import BackupError
@@ -53,7 +53,7 @@ class ListedBackup:
         }
 
 
-def listed(text: str) -> list[ListedBackup]:
+def list_backups(text: str) -> list[ListedBackup]:
     """List the full backups at a path or URL and in its direct subfolders (one per cluster), oldest
     first within each folder. Raises BackupError."""
     try:
@@ -119,7 +119,7 @@ def _backup_in(
     yield ListedBackup(at, name, manifest.index, manifest.created_ms, size)
 
 
-def chosen(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | None:
+def choose_backup(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | None:
     """Choose the newest backup at a path or URL that is not after `index` or `at_ms` (0: no
     limit).
 
@@ -134,7 +134,7 @@ def chosen(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | None:
         is_place = Path(text).is_dir() and not (Path(text) / MANIFEST).is_file()
     if not is_place:
         return None
-    found = listed(text)
+    found = list_backups(text)
     folders = sorted({one.folder for one in found})
     if len(folders) > 1:
         raise BackupError(
@@ -164,12 +164,12 @@ def earlier_backup_with_more_history(
     lacks, or None."""
     has = covered_ranges(manifest) or []
     store = Store(choice.folder) if is_address(choice.folder) else None
-    for one in reversed(listed(choice.folder)):
+    for one in reversed(list_backups(choice.folder)):
         if one.folder != choice.folder or one.index >= choice.index:
             continue
         try:
             with open_plain(Path(one.at)) if store is None else store.open(one.name) as file:
-                if without(covered_ranges(manifest_of(file)) or [], has):
+                if subtract_ranges(covered_ranges(manifest_of(file)) or [], has):
                     return one
         except Exception:  # Skip backups that are damaged or unreachable.
             continue

@@ -32,7 +32,7 @@ from quorate.wire.archived_log_format import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCE
 
 from .atomic_files import make_folder
 from .errors import BackupError
-from .open_compressed_backup import DAMAGED, opened
+from .open_compressed_backup import DAMAGED, open_decompressed
 
 # In an object store, the name also has the last index.
 NAME = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")
@@ -56,7 +56,7 @@ class Target:
     fetched_from: str = ""
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         return self.fetched_from or str(self.folder)
 
 
@@ -173,7 +173,7 @@ def read_entries(path: Path) -> Iterator[tuple[int, int, bytes]]:
 
 
 def _records(path: Path) -> Iterator[tuple[int, int, bytes]]:
-    with opened(path) as file, contextlib.suppress(*DAMAGED):
+    with open_decompressed(path) as file, contextlib.suppress(*DAMAGED):
         if file.read(len(MAGIC)) != MAGIC:
             return
         while True:
@@ -247,7 +247,8 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
         _, effects = apply(state, batch)
         if state.digest != digest:
             raise BackupError(
-                f"the archived log in {target.where} cannot be replayed beyond index {index}: at "
+                f"the archived log in {target.location} cannot be replayed beyond index "
+                f"{index}: at "
                 f"{position} the digest is {state.digest:08x} instead of {digest:08x}; an entry "
                 f"is missing, or another release wrote it; restore to index {index} or earlier"
             )
@@ -256,7 +257,8 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
     if target.index > index or target.at_ms:
         wanted = f"index {target.index}" if target.index else "that time"
         raise BackupError(
-            f"the archived log in {target.where} ends at index {index}, before {wanted}: give an "
+            f"the archived log in {target.location} ends at index {index}, before {wanted}: "
+            "give an "
             "earlier index or time, or neither to replay the whole log"
         )
     if not target.index:
@@ -282,7 +284,8 @@ def _require_next(
     if index == target.index or position == index + 1 or follows(state, entry, digest):
         return
     raise BackupError(
-        f"the archived log in {target.where} lacks entries between {index} and {position}, where "
+        f"the archived log in {target.location} lacks entries between {index} and "
+        f"{position}, where "
         f"the restore target lies: add the files of another node, or restore to index {index}"
     )
 
@@ -290,11 +293,11 @@ def _require_next(
 def _require_undamaged(target: Target, reached: int) -> None:
     """Raise BackupError if the log continued after `reached` but is damaged there."""
     files = readable_files(target.folder)
-    wanted = set(needed(files, reached))
+    wanted = set(files_after(files, reached))
     for file in files:
         if file.path in wanted and _hides_entries(file, reached):
             raise BackupError(
-                f"the archived log in {target.where} is damaged after index {reached}, in "
+                f"the archived log in {target.location} is damaged after index {reached}, in "
                 f"{file.path.name}: add the files of another node, or restore to index {reached}"
             )
 
@@ -311,7 +314,7 @@ def _hides_entries(file: KeptFile, reached: int) -> bool:
         end, last = end + HEAD.size + len(entry), index or last
         is_marked |= index == 0
     try:
-        with opened(file.path) as content:
+        with open_decompressed(file.path) as content:
             content.seek(end)
             rest = content.read()
     except DAMAGED:
@@ -348,7 +351,7 @@ def kept_entries(folder: Path, after: int) -> Iterator[tuple[int, int, bytes]]:
         files = readable_files(folder)
     except OSError as error:
         raise BackupError(f"the log archive {folder} cannot be read: {error.strerror}") from error
-    last, wanted = after, set(needed(files, after))
+    last, wanted = after, set(files_after(files, after))
     for index, digest, entry in _merged([file for file in files if file.path in wanted]):
         if index > last:
             yield index, digest, entry
@@ -371,7 +374,7 @@ def _merged(files: list[KeptFile]) -> Iterator[tuple[int, int, bytes]]:
             heapq.heappush(heads, (following[0], next(number), following, entries))
 
 
-def needed(files: list[KeptFile], after: int) -> list[Path]:
+def files_after(files: list[KeptFile], after: int) -> list[Path]:
     """Return the files that may have entries after `after`. A file is skipped if its writer's next
     file starts at `after + 1` or earlier."""
     following: dict[str, int] = {}

@@ -102,7 +102,7 @@ class Store:
         return {one["name"].rsplit("/", 1)[-1]: one["size"] or 0 for one in found}
 
     @property
-    def where(self) -> str:
+    def location(self) -> str:
         return without_credentials(self.address)
 
     def mark(self) -> bytes | None:
@@ -116,14 +116,14 @@ class Store:
 
     def put_mark(self, data: bytes) -> None:
         """Write the owner file. Raises BackupError if the bucket does not exist."""
-        with self._place():
+        with self._writing_to():
             if self._is_folder:
                 replace_file(Path(f"{self._root}/{OWNER_FILE}"), [data])
             else:
                 self._files.pipe_file(f"{self._root}/{OWNER_FILE}", data)
 
     @contextlib.contextmanager
-    def _place(self) -> Iterator[None]:
+    def _writing_to(self) -> Iterator[None]:
         """Wrap a write, creating the folder if needed. A bucket is never created, because a
         misspelled name would silently receive the backups."""
         if self._is_folder:
@@ -168,7 +168,7 @@ class Store:
 
     def put(self, path: Path, name: str) -> None:
         """Upload a file as `name`. Raises BackupError if the bucket does not exist."""
-        with self._place():
+        with self._writing_to():
             self._put(path, f"{self._root}/{name}")
 
     def _put(self, path: Path, target: str) -> None:
@@ -254,7 +254,7 @@ class Copies:
         fulls = sorted(name for name in names if FULL.fullmatch(name))
         if len(fulls) < keep:
             return
-        oldest, spared = fulls[-keep], self.holdings.spared(fulls, keep)
+        oldest, spared = fulls[-keep], self.holdings.backups_to_retain(fulls, keep)
         if leads:
             old = [name for name in names if _is_old(final_name(name), oldest)]
             self.store.remove([name for name in old if name not in spared])
@@ -309,7 +309,7 @@ def _last(name: str) -> float:
     return int(parts[2]) if LOG.fullmatch(name) and len(parts) == 4 else NO_LOG
 
 
-def fetched(text: str, folder: Path) -> Path:
+def local_copy(text: str, folder: Path) -> Path:
     """Return a local path for a backup, downloading it to `folder` if needed. Raises
     BackupError."""
     if not is_address(text):

@@ -126,7 +126,7 @@ def head_of(path: Path) -> bytes:
         return file.read(HEAD_BYTES)
 
 
-def opened(path: Path) -> IO[bytes]:
+def open_decompressed(path: Path) -> IO[bytes]:
     """Open a file for reading, decompressing it if needed. Raises OSError."""
     head = head_of(path)
     for magic, opener in COMPRESSED.items():
@@ -189,7 +189,7 @@ def _without_a_layer(origin: Path, path: Path, into: Path) -> Path:
         return _repacked(origin, members, into)
     head = head_of(path)
     if any(head.startswith(magic) for magic in COMPRESSED):
-        with opened(path) as file:
+        with open_decompressed(path) as file:
             return _copied(file, into)
     if head.startswith(ZIP):
         with zipfile.ZipFile(path) as archive:

@@ -21,7 +21,7 @@ from cluster.machine import snapshot
 
 from .errors import BackupError
 from .layout_and_retention import BackupFolder
-from .log_archive import kept_files, needed
+from .log_archive import files_after, kept_files
 from .tar_format import (
     CHUNK_BYTES,
     END,
@@ -56,7 +56,7 @@ class NodeLog:
         for tries_left in reversed(range(TRIES)):
             with ExitStack() as opened:
                 try:
-                    self.from_ms, paths = _chosen(data, since_ms, backups)
+                    self.from_ms, paths = _files_to_export(data, since_ms, backups)
                     files = [(name, opened.enter_context(path.open("rb"))) for name, path in paths]
                     self._files = [
                         (name, file, os.fstat(file.fileno()).st_size) for name, file in files
@@ -99,7 +99,7 @@ class NodeLog:
         self._opened.close()
 
 
-def _chosen(
+def _files_to_export(
     data: Path, since_ms: float, backups: Path | None
 ) -> tuple[int, list[tuple[str, Path]]]:
     """Return the earliest time covered, and the (name in the tar, path) of each file to export."""
@@ -108,17 +108,17 @@ def _chosen(
     ]
     from_ms, paths = _from_ms(data, [path for _, path in working]), working
     if since_ms < from_ms:
-        from_ms, kept = _kept(data / FOLDER, since_ms, from_ms)
+        from_ms, kept = _archived_files_since(data / FOLDER, since_ms, from_ms)
         paths = [*working[:1], *kept, *working[1:]]
     if since_ms < from_ms and backups is not None:
         folder = BackupFolder(backups.parent, backups.name)
-        fulls = [each for each in folder.fulls() if each.created_ms < from_ms]
+        fulls = [each for each in folder.full_backups() if each.created_ms < from_ms]
         logs = kept_files(backups) if fulls else []
         if logs:
             before = [n for n, each in enumerate(fulls) if each.created_ms <= since_ms]
             first = max(before, default=0)
-            chosen = [each.path for each in folder.fulls()[first:]]
-            chosen += needed(logs, fulls[first].index)
+            chosen = [each.path for each in folder.full_backups()[first:]]
+            chosen += files_after(logs, fulls[first].index)
             from_ms = fulls[first].created_ms
             paths = [*working[:1], *((f"{BACKUPS}/{path.name}", path) for path in chosen)]
     return from_ms, paths
@@ -136,7 +136,9 @@ def _taken_ms(path: Path) -> int:
     return snapshot.header_in(chunks_of(SnapshotFile(path, 0, 0))).now_ms
 
 
-def _kept(folder: Path, since_ms: float, from_ms: int) -> tuple[int, list[tuple[str, Path]]]:
+def _archived_files_since(
+    folder: Path, since_ms: float, from_ms: int
+) -> tuple[int, list[tuple[str, Path]]]:
     """Select the archived files needed to reach `since_ms`, and return the time that they reach."""
     kept = kept_in(folder)
     starts = [(_taken_ms(each.path) if each.path.name else 0, each) for each in kept.starts]

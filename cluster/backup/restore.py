@@ -30,7 +30,7 @@ from cluster.step_result_spilling import StepStore
 
 from .archived_log_coverage import replay_to_the_end
 from .errors import BackupError
-from .job_history_backup import HistoryRestorer, lacking, read_history, read_steps
+from .job_history_backup import HistoryRestorer, missing_ranges, read_history, read_steps
 from .log_archive import Target, check_target, utc
 from .manifest import HISTORY, STATE, STEPS
 from .tar_format import Bundle
@@ -178,7 +178,7 @@ def _roll_forward(
             position, term, entries = step.position, max(term, step.epoch), entries + 1
         running, dead = detach(state, ids_skipped, level_max)
         past.add(position, dead)
-        past.finish(position, lacking(bundle.manifest))
+        past.finish(position, missing_ranges(bundle.manifest))
     finally:
         past.close()
     return _RolledForward(position, term, entries, running)

@@ -62,7 +62,7 @@ async def _take(source: Source, state: State, now_ms: int, with_history: bool) -
             raise BackupError(f"no snapshot could be taken: {error}") from error
         files: dict[str, BinaryIO] = {STATE: snap}
         parts = {STATE: part}
-        lacks = source.history.lacking(index) if with_history else None
+        lacks = source.history.missing_ranges(index) if with_history else None
         if with_history:
             file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
             # At this level, no earlier release will read the backup.

@@ -66,17 +66,19 @@ class Publisher:
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
 
-    def others(self) -> list[str]:
+    def other_cells(self) -> list[str]:
         return [row.name for row in tables.cells(self._state()).active() if row.name != HOME]
 
     def unsynced_cells(self) -> list[str]:
         """Return the cells that may have rows that `home` does not have yet."""
-        return [name for name in self.others() if name not in self._copied]
+        return [name for name in self.other_cells() if name not in self._copied]
 
     def silences_s(self) -> dict[str, float]:
         """Return for how long each cell has not polled."""
         now_s = _now_s()
-        return {name: now_s - self._polled_s.get(name, self._began_s) for name in self.others()}
+        return {
+            name: now_s - self._polled_s.get(name, self._began_s) for name in self.other_cells()
+        }
 
     async def answer(self, request: SyncRequest) -> SyncAnswer:
         """Answer a poll, after a wait if the cell is up to date. Raises ProblemError."""

@@ -134,7 +134,7 @@ class CellRuntime:
             f"cell {self.name}. Use a key of the queue's tenant, or append `@{owner}` to the key.",
         )
 
-    def around(self, endpoint: Endpoint, handler: Handler) -> Handler:
+    def wrap_handler(self, endpoint: Endpoint, handler: Handler) -> Handler:
         """Return the handler for a request that this cell answers."""
         if endpoint.path == "/v1/access":
             return partial(self._name_cell, handler)
@@ -252,7 +252,7 @@ class CellRuntime:
             return CHECK_SECONDS
         if not self.is_ready and not self.publisher.unsynced_cells() and not self._may_lack_cells():
             await self.confirm()
-        if self.is_ready and self.publisher.others() and urls != self.urls_of(HOME):
+        if self.is_ready and self.publisher.other_cells() and urls != self.urls_of(HOME):
             await self._propose(PutCell(HOME, urls))
         return CHECK_SECONDS if self.is_ready else RETRY_SECONDS
 

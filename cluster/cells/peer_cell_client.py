@@ -81,7 +81,7 @@ class Peers:
 
         return sorted(urls, key=order)
 
-    def asking(self, url: str) -> None:
+    def note_request(self, url: str) -> None:
         self._owes_since.setdefault(url, asyncio.get_running_loop().time())
 
     def failed(self, url: str) -> None:

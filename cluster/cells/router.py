@@ -135,7 +135,7 @@ class Router:
         self.forwarded[cell] += 1
         try:
             for url in self._urls(cell):
-                self._peers.asking(url)
+                self._peers.note_request(url)
                 try:
                     answer = await send_on(request, endpoint, url, headers, {})
                 except ClientLeftError:
@@ -325,10 +325,10 @@ class Choice:
         is_job = (names.name or names.command) and not (names.steps or names.workflow)
         self.name("queue", names.queue or ("default" if defines_jobs and is_job else None))
         for kind, some in (("queue", names.queues), ("lock", names.locks), ("key", names.keys)):
-            for name in _each(some):
+            for name in _as_iterator(some):
                 self.name(kind, name)
         for some in (names.job_id, names.job_ids, names.ids, names.depends_on):
-            for job_id in _each(some):
+            for job_id in _as_iterator(some):
                 self.id(job_id)
         for part in (
             *(names.job, names.jobs, names.like, names.steps, names.workflow, names.filter),
@@ -338,7 +338,7 @@ class Choice:
                 self.body(part, defines_jobs=defines_jobs)
 
 
-def _each(some: object) -> Iterator[object]:
+def _as_iterator(some: object) -> Iterator[object]:
     return iter(some if isinstance(some, list | dict) else (some,))
 
 

@@ -21,7 +21,7 @@ from cluster.api.access.role_permissions import ADMIN, NODE, READ, Need
 from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.nodes.health import warnings_of
@@ -165,8 +165,8 @@ async def put_cell(call: Call[CellRequest, Query]) -> CellView:
         raise ProblemError("conflict", f"The cell name {name} is reserved. Choose another.")
     scheme = raft.own_url.partition("://")[0]
     if any(not url.startswith(f"{scheme}://") for url in call.body.nodes):
-        raise refuse("/nodes", f"All cells must use {scheme}, like the home cell.")
-    opening = views.opening(raft.state)
+        raise validation_error("/nodes", f"All cells must use {scheme}, like the home cell.")
+    opening = views.access_activation(raft.state)
     assert opening is not None
     invitation = JoinRequest(
         Cell(name, 0), opening.node_secret, _proof(services, opening.node_secret)
@@ -205,11 +205,11 @@ async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> Jo
             body=msgspec.msgpack.encode(invitation), headers={"Content-Type": MSGPACK},
         )  # fmt: skip
     except ProblemError as problem:
-        raise refuse("/nodes", problem.detail) from None
+        raise validation_error("/nodes", problem.detail) from None
     finally:
         await peers.close()
     if reply.status in (401, 403):
-        raise refuse(
+        raise validation_error(
             "/key", "The new cluster does not accept this key. Give one of its admin keys."
         )
     if reply.status == 409:
@@ -217,7 +217,7 @@ async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> Jo
     with contextlib.suppress(msgspec.DecodeError):
         if reply.status == 200:
             return msgspec.msgpack.decode(reply.body, type=JoinAnswer)
-    raise refuse(
+    raise validation_error(
         "/nodes",
         f"The server at that address did not accept the request to become a cell (status "
         f"{reply.status}). Check that it is a running Quorate node whose release supports cells.",
@@ -287,7 +287,7 @@ async def join_cells(call: Call[None, Query]) -> web.Response:
     services, raft = call.services, call.services.raft
     request: JoinRequest = _decoded(call, JoinRequest)
     require_level(raft.feature_level, ISOLATION, "a new cell needs")
-    own, opening = tables.identity(raft.state), views.opening(raft.state)
+    own, opening = tables.identity(raft.state), views.access_activation(raft.state)
     is_related = opening is not None and hmac.compare_digest(
         opening.node_secret, request.node_secret
     )

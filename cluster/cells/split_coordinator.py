@@ -131,7 +131,7 @@ def _triggers(services: Services, moved: frozenset[str]) -> Iterator[str]:
     own = services.raft.state.tables
     rows: list[Rule | Hook] = [*own[Rules].rows(), *own[Hooks].rows()]
     for row in rows:
-        job = b"" if row.tenant else services.data_keys.opened(row.job, "")
+        job = b"" if row.tenant else services.data_keys.decrypt(row.job, "")
         # A job whose key was deleted stays encrypted, and can never start.
         names = [row.name, *queues_in(job)] if job.startswith(b"{") else []
         if len({prefix_owner(name) in moved for name in names}) > 1:

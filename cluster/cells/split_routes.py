@@ -7,7 +7,7 @@ from cluster.api.access.api_keys import require_on
 from cluster.api.access.role_permissions import ADMIN, NODE, READ
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.node_integration import CellRuntime
 from cluster.cells.peer_cell_client import own_urls
@@ -96,7 +96,7 @@ def _is_active(services: Services, name: str) -> bool:
 def _require_possible(services: Services, command: BeginSplit) -> None:
     raft = services.raft
     if command.cell in (HOME, "all") or _is_active(services, command.cell):
-        raise refuse(
+        raise validation_error(
             "/into",
             f"The cell name {command.cell} is taken. A split makes a new cell, so choose an "
             "unused name.",
@@ -104,7 +104,7 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
     if len(tables.cells(raft.state).active()) >= CELLS_MAX:
         raise refusal(Rejected.FULL, about=PutCell(command.cell, ()))
     if others := ineligible_tenants(raft.state, command.tenants):
-        raise refuse(
+        raise validation_error(
             "/tenants",
             f"These tenants have no API key or live in another cell: {', '.join(others[:20])}.",
         )
@@ -112,9 +112,9 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
         try:
             split_address(member)
         except ConsensusStartError as error:
-            raise refuse("/members", str(error)) from None
+            raise validation_error("/members", str(error)) from None
         if raft.consensus.members().find(member) is not None:
-            raise refuse(
+            raise validation_error(
                 "/members",
                 f"{member} is already a member of the cell that is being split. A new cell needs "
                 "new nodes.",

@@ -26,7 +26,7 @@ class Probe:
     journal: Journal
 
     @staticmethod
-    def into(consensus: Consensus) -> Probe | None:
+    def of_node(consensus: Consensus) -> Probe | None:
         """Return a probe for the node, or None before it has recovered from disk."""
         core = consensus._core
         return None if core is None else Probe(core, core.journal)

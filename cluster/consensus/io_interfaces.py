@@ -79,7 +79,7 @@ class Host(Protocol):
     async def offload(self, job: Callable[[], T]) -> T:
         """Run a slow call without blocking the event loop."""
 
-    def aside(self) -> BackgroundRunner: ...
+    def background_runner(self) -> BackgroundRunner: ...
 
 
 class RealHost:
@@ -104,5 +104,5 @@ class RealHost:
     async def offload(self, job: Callable[[], T]) -> T:
         return await asyncio.to_thread(job)
 
-    def aside(self) -> BackgroundRunner:
+    def background_runner(self) -> BackgroundRunner:
         return ForkedChild()

@@ -150,7 +150,7 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     # Typed state ---------------------------------------------------------------------------
 
-    def standing(self) -> Standing:
+    def role_term_and_leader(self) -> Standing:
         """Return an opaque (role, term, leader) tuple, for detecting changes."""
         return self._SyncObj__raftState, self._SyncObj__raftCurrentTerm, self._SyncObj__raftLeader
 

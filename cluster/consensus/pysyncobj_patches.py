@@ -71,7 +71,7 @@ class RealTimeAndRandomness:
 _surroundings: TimeAndRandomness = RealTimeAndRandomness()
 
 
-def surround(surroundings: TimeAndRandomness) -> TimeAndRandomness:
+def set_clock_and_randomness(surroundings: TimeAndRandomness) -> TimeAndRandomness:
     """Replace the clock and randomness for the whole process, and return the previous source."""
     global _surroundings
     before, _surroundings = _surroundings, surroundings
@@ -93,7 +93,7 @@ def install_hooks() -> None:
 
     library.createJournal = create_journal
     library.createPoller = lambda kind: NullPoller()
-    surround(_surroundings)
+    set_clock_and_randomness(_surroundings)
 
 
 check_sources(Path(pysyncobj.__file__).parent, SHA256)

@@ -20,7 +20,7 @@ from .io_interfaces import Host, HostDisk, HostNetwork, RealHost
 from .log.compacted_log_archive import open_past
 from .log.data_folder_lock_and_checks import DataFolder
 from .log.journal import Journal, LogSpiller, ReadAhead
-from .log.recovery import Recovered, read_journal, settle
+from .log.recovery import Recovered, read_journal, truncate_and_sync
 from .log.segments import Batch, SegmentFiles
 from .members.current_configuration import Roster
 from .members.data_folder_identity import Identity, cluster_id_of, cluster_key, new_identity
@@ -258,7 +258,7 @@ class Consensus:
         found, snapshot = await self._host.offload(read)
         folder.prepare()
         store.remove_unfinished()
-        await self._host.offload(lambda: settle(storage, folder.journal, found, guards))
+        await self._host.offload(lambda: truncate_and_sync(storage, folder.journal, found, guards))
         if snapshot is not None:
             try:
                 await restore_in_background(self._machine, store, snapshot, self._host.offload)
@@ -276,7 +276,7 @@ class Consensus:
         )  # fmt: skip
         files.committed = journal.committed_here
         files.past = store.past = open_past(config)
-        await self._host.offload(lambda: folder.sign(identity, files, journal.opening()))
+        await self._host.offload(lambda: folder.sign(identity, files, journal.segment_preamble()))
         self._disk = self._host.open_disk(files, self._on_durable, self._fail)
         journal.attach(self._disk)
         journal.read_ahead = ReadAhead(self._read_in_thread)
@@ -300,7 +300,7 @@ class Consensus:
         core.regions.fencing.mark_folder = folder.fence
         core.regions.placement.meta_of = self._mesh.meta
         if isinstance(self._machine, KnowsRegions):
-            core.regions.consult(self._machine)
+            core.regions.set_layout_validator(self._machine)
         self._mesh.reason_to_refuse, self._mesh.note, self._mesh.arrived = (
             core.reason_to_refuse,
             core.note,
@@ -330,7 +330,7 @@ class Consensus:
         if self._mesh is not None:
             await self._mesh.close()
         if self._journal is not None and self._disk is not None:
-            self._journal.kick()
+            self._journal.start_flush()
             await self._host.offload(self._disk.close)
         await asyncio.gather(*self._jobs, return_exceptions=True)
         self._release()
@@ -618,7 +618,7 @@ class Consensus:
             return
         self.wake()
         if self._snapshotter is not None:
-            self._snapshotter.consider()
+            self._snapshotter.snapshot_if_due()
         if self._spiller.is_due(core.journal):
             self._keep(asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload)))
         wanted = core.regions.tick() if core.regions.is_in_use and not core.halted else None

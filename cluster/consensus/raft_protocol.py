@@ -204,7 +204,7 @@ class Core:
         self._note_stall()
         self.events.on_message(event)
         engine = self.engine
-        if not self._is_quiet or engine.standing() != self._reported_standing:
+        if not self._is_quiet or engine.role_term_and_leader() != self._reported_standing:
             self._run()
             return
         self.counters.runs += 1
@@ -215,7 +215,7 @@ class Core:
             self.proposals.call_back()
             self.announcer.announce_if_advanced()
         else:
-            self.journal.kick()
+            self.journal.start_flush()
             if self._may_defer(event):
                 return
             self.applier.apply(engine.commit_index)
@@ -261,7 +261,7 @@ class Core:
         self.space.refresh()
         self.counters.runs += 1
         # This comes before counting acknowledgements, which uses the current voters.
-        self.membership.consider()
+        self.membership.make_automatic_change()
         inbox = self.network.inbox
         while inbox:
             self.events.handle(inbox.popleft())
@@ -272,7 +272,7 @@ class Core:
         self._append_and_send()
         self._will_tick = False
         engine.tick()
-        journal.kick()
+        journal.start_flush()
         self.disk_watch.check(self._last_run)
         self.proposals.expire()
         self.roster.settled(engine.applied_index)
@@ -301,7 +301,7 @@ class Core:
         self.take_proposals()
         # Send first: the path through the followers' disks is longer.
         self.replicator.send(heartbeat=False)
-        self.journal.kick()
+        self.journal.start_flush()
 
     def on_durable(self, batch: Batch) -> None:
         """Record that a batch is on disk, and send the messages that waited for it."""
@@ -423,7 +423,7 @@ class Core:
 
     def _report_role(self) -> None:
         engine = self.engine
-        standing = engine.standing()
+        standing = engine.role_term_and_leader()
         if standing != self._reported_standing:
             self._reported_standing = standing
             self._on_role(engine.role(), engine.term, engine.leader())

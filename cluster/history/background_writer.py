@@ -66,7 +66,7 @@ class History:
         self._retention_ms = retention_ms
         self._clock = clock
         self._writer_store = Store.repaired(path, clock.now_ms())
-        standing = self._writer_store.standing()
+        standing = self._writer_store.write_progress()
         self._index_at_open = standing.index_last
         self.was_used = standing.index_last > 0  # The file has data from before this start.
         self._index_written = self._index_at_open
@@ -78,7 +78,7 @@ class History:
         self.functions, self.worker_counts = StepJournalHistory(self._readers), WorkerCountHistory()
         self.ids = PastIds(self._readers)
         self._upkeep = Maintenance(path, self._writer_store, retention_ms, clock)
-        self.hurry = self._upkeep.hurry
+        self.hurry = self._upkeep.speed_up
         self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
         self._index_missing: int | None = None  # first log index whose rows were dropped
         self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
@@ -167,7 +167,7 @@ class History:
         """Whether the history has every finished job within the retention period."""
         return not self._missing.gaps and self._index_missing is None
 
-    def lacking(self, index: int) -> tuple[tuple[int, int], ...]:
+    def missing_ranges(self, index: int) -> tuple[tuple[int, int], ...]:
         """Returns the missing ranges up to entry `index` as (first, last), including dropped
         rows."""
         found = [gap.entries for gap in self._missing.gaps]
@@ -233,7 +233,7 @@ class History:
         # Read the buffer before the file, so that a row written in between is seen twice instead of
         # missed.
         with self._changed:
-            buffered = self._writing.then(self._buffer)
+            buffered = self._writing.followed_by(self._buffer)
         stored: dict[int, FinishedJob] = {}
         next_id: int | None = end_id
         while next_id is not None and len(stored) < limit:
@@ -258,7 +258,7 @@ class History:
         `nominal_ms`. Raises HistoryError when the file cannot be read."""
         end_id = ID_MAX if before_id is None else before_id
         with self._changed:
-            buffered = self._writing.then(self._buffer)
+            buffered = self._writing.followed_by(self._buffer)
         found = {row.job_id: row for row in buffered.runs(schedule_id, nominal_ms, end_id)}
         stored = await self._readers.search(
             lambda store: store.runs(schedule_id, nominal_ms, end_id, limit)
@@ -274,7 +274,7 @@ class History:
         """Returns a schedule's finished jobs with nominal times in [from_ms, until_ms), the latest
         time first. Raises HistoryError when the file cannot be read."""
         with self._changed:
-            buffered = self._writing.then(self._buffer)
+            buffered = self._writing.followed_by(self._buffer)
         rows = buffered.runs(schedule_id, None, ID_MAX)
         found = {row.job_id: row for row in rows if from_ms <= row.nominal_ms < until_ms}
         stored = await self._readers.search(
@@ -392,7 +392,7 @@ class History:
         """Records that entry `index` was applied. The caller holds the lock."""
         self._index_added = max(self._index_added, index)
         if self._index_missing is None:
-            self._missing.came(index)
+            self._missing.note_received(index)
 
     def _has_room(self, index: int, finished: Sequence[Finished], events: int = 0) -> bool:
         """Returns whether these rows fit in memory while writing fails or lags. Logs and counts
@@ -495,7 +495,7 @@ class History:
         with self._changed:
             self._failing = True
             self._replaying = self._replaying or replaying
-            self._buffer = self._writing.then(self._buffer)
+            self._buffer = self._writing.followed_by(self._buffer)
             self._events = self._events_writing + self._events
             lacks = self._missing
             lacks.unwritten, lacks.writing = lacks.pending(), []
@@ -566,7 +566,7 @@ class WriteBuffer:
         self.batches.append((index, finished))
         self.rows += len(finished)
 
-    def then(self, later: WriteBuffer) -> WriteBuffer:
+    def followed_by(self, later: WriteBuffer) -> WriteBuffer:
         """Returns a new buffer with this buffer's rows followed by those of `later`."""
         return WriteBuffer(self.batches + later.batches)
 

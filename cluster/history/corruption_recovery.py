@@ -61,11 +61,11 @@ def renew(
         _note_lost(writer, known_to(), now_ms)
         for store in readers:
             store.open_again()
-        return writer.standing()
+        return writer.write_progress()
 
 
 def _note_lost(writer: Store, last: int, now_ms: int) -> None:
-    standing = writer.standing()
+    standing = writer.write_progress()
     first = standing.complete_to + 1
     if last >= first:
         log.error(

@@ -395,7 +395,7 @@ class Totals:
 
 
 def signature_of(rows: Chunk) -> bytes | None:
-    ends = rows.stretches(GROUPING_FIELDS)
+    ends = rows.run_ends(GROUPING_FIELDS)
     status, queue, name, tags = (rows.of_each(ends, each) for each in GROUPING_FIELDS)
     return search_skip_hashes.of(status, queue, name, tags)
 

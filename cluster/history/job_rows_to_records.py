@@ -157,7 +157,7 @@ class BatchPart(msgspec.Struct, gc=False):
             together = replace(together, ids=ids, outputs=outputs, needs=needs)
         return BatchPart(self.index, ids, rows, together)
 
-    def some(self) -> tuple[Sequence[Finished], list[int]]:
+    def representatives(self) -> tuple[Sequence[Finished], list[int]]:
         """Returns representative rows and the number of jobs that each stands for. Those jobs
         differ only in id, payload and output."""
         if self.together is None:
@@ -208,7 +208,7 @@ class PartitionedBatch(FinishedBatch):
         # the slices may all be outside this range
         have_rows = not any(part.together for part in parts)
         for part in parts:
-            rows, each_times = part.some()
+            rows, each_times = part.representatives()
             some += rows
             times += each_times
             indexes += [part.index] * len(rows)
@@ -293,7 +293,7 @@ def record_of(finished: Finished, index: int) -> FinishedJob:
         unique_key=extra.unique_key,
         expires_at_ms=extra.expires_at_ms,
         deadline_ms=extra.deadline_ms,
-        attempts=_past(extra),
+        attempts=_past_attempts(extra),
         spec=spec_bytes(spec),
         needs=needs_bytes(finished.needs),
         notes=finished.notes,
@@ -418,11 +418,11 @@ def _values_of_extras(extras: list[JobExtra]) -> Values:
         "unique_key": [extra.unique_key for extra in extras],
         "expires_at_ms": [extra.expires_at_ms for extra in extras],
         "deadline_ms": [extra.deadline_ms for extra in extras],
-        "attempts": [_past(extra) for extra in extras],
+        "attempts": [_past_attempts(extra) for extra in extras],
     }
 
 
-def _past(extra: JobExtra) -> tuple[PastAttempt, ...]:
+def _past_attempts(extra: JobExtra) -> tuple[PastAttempt, ...]:
     return tuple(
         PastAttempt(
             each.number, each.worker_id, each.started_ms, each.ended_ms,

@@ -64,7 +64,7 @@ class Maintenance:
     def start(self) -> None:
         self._thread.start()
 
-    def hurry(self) -> None:
+    def speed_up(self) -> None:
         """Shortens the pauses for a minute because a reader needs totals. Safe from any thread."""
         self._hurries_until_ms = self._clock.monotonic_ms() + HURRY_MS
 
@@ -218,7 +218,7 @@ class TenantEraser:
         # rewriting would lose fields that a later release wrote
         if len(left) == len(rows.ids) or not rows.has_all_fields:
             return
-        values = chunk_codec.thinned(rows, left)
+        values = chunk_codec.select_rows(rows, left)
         packed = chunk_codec.compressed(chunk_codec.encode(values, len(left))) if left else None
         db = self._writer.db
         with self._writer.lock, transaction(db):
@@ -226,7 +226,7 @@ class TenantEraser:
             gone = db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,)).rowcount
             # a chunk that was merged meanwhile is found again later
             if gone and packed is not None:
-                inserts.instead(values, *packed, is_counted=is_counted)
+                inserts.reinsert(values, *packed, is_counted=is_counted)
             inserts.done()
 
     def _name_ranges(self, tenant: str) -> list[tuple[str, str]]:

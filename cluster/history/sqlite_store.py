@@ -142,9 +142,9 @@ class Store:
 
     def index_last(self) -> int:
         """Returns the highest Raft index whose rows are in the file."""
-        return self.standing().index_last
+        return self.write_progress().index_last
 
-    def standing(self) -> WriteProgress:
+    def write_progress(self) -> WriteProgress:
         sql = "SELECT index_last, complete_to, pruned_ms FROM progress"
         try:
             index_last, complete_to, pruned_ms = self._read(sql)[0]
@@ -224,7 +224,7 @@ class Store:
         found: list[FinishedJob] = []
         end_s = time.monotonic() + PAGE_SECONDS
         with self.read_transaction(), contextlib.ExitStack() as stack:
-            wanted = self._wanted(query)
+            wanted = self._plan_search(query)
             bottom, bands = self._bands(wanted, (before_id - 1) >> BAND_BITS)
             for band in stack.enter_context(contextlib.closing(bands)):
                 outlines = self._read(
@@ -241,13 +241,13 @@ class Store:
                     return found, band << BAND_BITS
         return found, (bottom << BAND_BITS if bottom else None)
 
-    def _wanted(self, query: Query) -> _SearchPlan:
+    def _plan_search(self, query: Query) -> _SearchPlan:
         fits, arguments = _condition(query)
         none_to = 0
         if query.queue is not None and query.name is not None:
             none_to = hourly_and_daily_totals.none_to(self._db, query.queue, query.name)
             fits += f" AND chunk.id > {none_to}"
-        return _SearchPlan(fits, arguments, inverted_index.wanted(query), none_to)
+        return _SearchPlan(fits, arguments, inverted_index.query_terms(query), none_to)
 
     def _bands(self, wanted: _SearchPlan, top: int) -> tuple[int, Generator[int]]:
         """Returns the lowest band covered (0 if all are), and the bands from `top` downwards that
@@ -441,7 +441,7 @@ def _latest(chunks: Sequence[Chunk], job_id: int) -> tuple[Chunk, int] | None:
 
 def _condition(query: Query) -> tuple[str, list[Any]]:
     """Returns a SQL condition, with its arguments, for chunks that may have matching rows."""
-    signature_terms = search_skip_hashes.wanted(query)
+    signature_terms = search_skip_hashes.required_hashes(query)
     labels, arguments = ["1"], list[Any]()
     if query.status is not None:
         labels.append("statuses & ? != 0")

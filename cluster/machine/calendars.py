@@ -124,7 +124,7 @@ class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
 
     def set_back(self, shift: Shift) -> None:
         for row in self.values():
-            row.changed_ms = shift.past(row.changed_ms)
+            row.changed_ms = shift.correct_past(row.changed_ms)
 
     def check(self) -> None:
         for name, row in self.items():

@@ -225,7 +225,7 @@ def move_tenant(state: State, tenant: str, cell: str, effects: Effects) -> None:
     _announce(state, effects)
 
 
-def become(state: State, cell: Cell, effects: Effects) -> None:
+def become_cell(state: State, cell: Cell, effects: Effects) -> None:
     """Make this cluster the given cell, and continue with ids from that cell's range."""
     state.tables[Identities].own = Identity(cell.name, cell.number, state.first_own_id)
     state.next_job_id = max(state.next_job_id, first_id(cell.number))
@@ -261,7 +261,7 @@ def put_cell(state: State, command: PutCell, effects: Effects) -> Result:
         return Rejected.FULL
     table.put(Cell(name, number, command.urls, parent, 1 if old is None else old.version + 1))
     if identity(state) is None:
-        become(state, Cell(HOME, 0), effects)
+        become_cell(state, Cell(HOME, 0), effects)
     _announce(state, effects)
     return DONE
 
@@ -290,7 +290,7 @@ def join_cells(state: State, command: JoinCells, effects: Effects) -> Result:
         return Rejected.CONFLICT
     state.tables.access.opening = Opening(state.now_ms, 0, command.node_secret)
     cells(state).load((home, cell))
-    become(state, cell, effects)
+    become_cell(state, cell, effects)
     state.tables[Identities].own = Identity(cell.name, cell.number, UNCONFIRMED)
     return DONE
 

@@ -171,13 +171,13 @@ NOTIFIED_AT_ONCE = 5_000  # jobs per call, for a listener that accepts chunks
 EffectsListener = Callable[[Effects, int], None]
 
 
-class Concern(NamedTuple):
+class Subscription(NamedTuple):
     listener: EffectsListener
     kinds: frozenset[str]
     in_parts: bool
 
 
-Concerned = list[Concern]
+Concerned = list[Subscription]
 
 
 class Listeners:
@@ -192,7 +192,7 @@ class Listeners:
         self, listener: EffectsListener, kinds: Collection[str], *, in_parts: bool = False
     ) -> None:
         assert set(kinds) <= set(KINDS), f"no such effects: {kinds}"
-        self._listeners.append(Concern(listener, frozenset(kinds), in_parts))
+        self._listeners.append(Subscription(listener, frozenset(kinds), in_parts))
         self._concerned.clear()
 
     def deliveries(

@@ -75,7 +75,7 @@ class Support(NamedTuple):
     born: int = 0
 
     @property
-    def willing(self) -> int:
+    def highest_allowed(self) -> int:
         return min(self.highest, self.held or self.highest)
 
     @classmethod
@@ -114,7 +114,7 @@ class CommonLevels(NamedTuple):
         known = [support for support in supports if support is not None]
         willing = 0
         if known and len(known) == len(supports):
-            willing = min(support.willing for support in known)
+            willing = min(support.highest_allowed for support in known)
         return cls(willing, all(support.born >= willing for support in known))
 
 
@@ -153,13 +153,13 @@ def _level_of(value: Any) -> int:
         return max(map(_level_of, value), default=0)
     if not isinstance(value, Struct):
         return 0
-    places = _places(type(value))
+    places = _fields_to_check(type(value))
     own = [level for name, usual, level in places.later if getattr(value, name) != usual]
     return max([0, *own, *(_level_of(getattr(value, name)) for name in places.inner)])
 
 
 @cache
-def _places(kind: type[Struct]) -> _FieldsToCheck:
+def _fields_to_check(kind: type[Struct]) -> _FieldsToCheck:
     later = tuple(
         (field.name, _default(field), level)
         for field in fields(kind)

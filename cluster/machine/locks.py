@@ -161,7 +161,7 @@ class Locks(Rows[str, Lock]):
         row = self.by_name.get(name)
         return row is None or row.has_room(places)
 
-    def circle(self, name: str, owner: str) -> list[str]:
+    def find_cycle(self, name: str, owner: str) -> list[str]:
         """Return the locks of the deadlock cycle that would arise if this owner waited for this
         lock, or an empty list."""
         stuck = self._deadlocked(name, owner)
@@ -216,7 +216,7 @@ class Locks(Rows[str, Lock]):
                 replace(
                     each,
                     expires_ms=shift.due(each.expires_ms, shift.from_ms),
-                    since_ms=shift.past(each.since_ms),
+                    since_ms=shift.correct_past(each.since_ms),
                 )
                 for each in row.holders
             )
@@ -352,7 +352,7 @@ def _wait(state: State, row: Lock, command: AcquireLock) -> Result:
     if known is None:
         if len(queue) >= QUEUED_MAX:
             return Rejected.FULL
-        if state.tables.locks.circle(row.name, command.owner):
+        if state.tables.locks.find_cycle(row.name, command.owner):
             return Rejected.CONFLICT
         known = Waiting(command.owner, ttl_ms, command.until_ms, state.next_job_id)
         state.next_job_id += 1
@@ -452,7 +452,7 @@ def locks(state: State, prefix: str, after: str, limit: int) -> Search[list[Lock
 def lock_circle(state: State, name: str, owner: str) -> list[str]:
     """Return the locks of the deadlock cycle that would arise if this owner waited for this
     lock."""
-    return state.tables.locks.circle(name, owner)
+    return state.tables.locks.find_cycle(name, owner)
 
 
 RESOURCE_TYPE = ResourceType(

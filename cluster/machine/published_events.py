@@ -117,7 +117,7 @@ class Events(Rows[str, Event]):
         for row in list(self.by_name.values()):
             expires_ms = shift.due(row.expires_ms, shift.from_ms)
             self.by_name[row.name] = replace(
-                row, sent_ms=shift.past(row.sent_ms), expires_ms=expires_ms
+                row, sent_ms=shift.correct_past(row.sent_ms), expires_ms=expires_ms
             )
 
     def check(self) -> None:

@@ -138,12 +138,12 @@ class State:
         self.tables.count(job, state_after, +1)
         effects.jobs_ready.append(job)
 
-    def own(self, job_id: int) -> Job | None:
+    def mutable_job(self, job_id: int) -> Job | None:
         """Return a live job's row for modification, or None if the job is not live."""
         return self.tables.jobs.own_all((job_id,), self.timers)[0]
 
     def own_all(self, job_ids: Sequence[int]) -> list[Job | None]:
-        """Return `own` for each of these jobs."""
+        """Return `mutable_job` for each of these jobs."""
         return self.tables.jobs.own_all(job_ids, self.timers)
 
     def take_back(self, job: Job) -> Job:

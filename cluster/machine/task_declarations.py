@@ -80,7 +80,7 @@ def declarations(state: State) -> Declarations:
     return state.tables[Declarations]
 
 
-def _shown(row: Declaration) -> dict[str, int]:
+def _audit_fields(row: Declaration) -> dict[str, int]:
     return {"version": row.version}
 
 
@@ -90,6 +90,6 @@ RESOURCE_TYPE = named_resource_type(
     Declarations,
     PutDeclaration,
     DeleteDeclaration,
-    shown=_shown,
+    shown=_audit_fields,
     sealed={PutDeclaration: ("definition",)},
 )

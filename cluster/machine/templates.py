@@ -162,12 +162,14 @@ class Templates(NamedRows[Template]):
 
     def set_back(self, shift: Shift) -> None:
         for row in [*self.rows()]:
-            versions = [replace(v, created_ms=shift.past(v.created_ms)) for v in row.versions]
-            activations = [replace(a, at_ms=shift.past(a.at_ms)) for a in row.activations]
+            versions = [
+                replace(v, created_ms=shift.correct_past(v.created_ms)) for v in row.versions
+            ]
+            activations = [replace(a, at_ms=shift.correct_past(a.at_ms)) for a in row.activations]
             self.put(
                 replace(
                     row, versions=tuple(versions), activations=tuple(activations),
-                    changed_ms=shift.past(row.changed_ms),
+                    changed_ms=shift.correct_past(row.changed_ms),
                 )
             )  # fmt: skip
 
@@ -301,7 +303,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
         yield
 
 
-def _shown(row: Template) -> dict[str, object]:
+def _audit_fields(row: Template) -> dict[str, object]:
     return {"active": row.active, "tags": row.tags, "shared": row.shared}
 
 
@@ -316,7 +318,7 @@ RESOURCE_TYPE = ResourceType(
         ShareTemplate: "share",
         DeleteTemplate: "delete",
     },
-    shown=_shown,
+    shown=_audit_fields,
     of_tenants=("template",),
     forget=_forget,
     sealed={StoreTemplate: ("content",)},

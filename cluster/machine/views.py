@@ -94,7 +94,7 @@ class JobView(Struct, gc=False):
     keys: tuple[JobKey, ...] = ()
     wants: Wants | None = None  # what it requires of its worker
     locks: tuple[str, ...] = ()  # set only when a single job is looked up
-    unmet: str = ""  # why no registered worker can meet `wants`
+    unmet: str = ""  # why no registered worker can meet `matches_spec`
     is_room: bool = True  # False: all workers that could take it are full
     needs_lock: bool = False  # it waits for locks
     is_away: bool = False  # its durable function is suspended
@@ -128,7 +128,8 @@ class JobFilter(Struct, frozen=True, gc=False):
         return self.queue in ("", queue) and (self.queues is None or self.queues.have(queue))
 
     def fits(self, created_ms: int, schedule_id: str) -> bool:
-        """Return whether a job passes the criteria that `wants` cannot check from its spec."""
+        """Return whether a job passes the criteria that `matches_spec` cannot check from its
+        spec."""
         is_old = not self.created_before_ms or created_ms < self.created_before_ms
         return is_old and self.schedule_id in ("", schedule_id)
 
@@ -137,7 +138,7 @@ class JobFilter(Struct, frozen=True, gc=False):
         found = {s for s, status in lifecycle.STATUS.items() if self.status in ("", status)}
         return set() if all(map(lifecycle.is_finished, found)) else found
 
-    def wants(self, spec: JobSpec) -> bool:
+    def matches_spec(self, spec: JobSpec) -> bool:
         return (
             self.is_of(spec.queue)
             and (not self.name or spec.name == self.name)
@@ -146,13 +147,15 @@ class JobFilter(Struct, frozen=True, gc=False):
         )
 
     def fits_now(self, view: JobView) -> bool:
-        return self.matches(view.state, view.spec) and self.finds(view.notes)
+        return self.matches(view.state, view.spec) and self.matches_notes(view.notes)
 
-    def finds(self, notes: bytes) -> bool:
+    def matches_notes(self, notes: bytes) -> bool:
         return self.notes is None or self.notes.fits(notes)
 
     def matches(self, state: int, spec: JobSpec) -> bool:
-        return (not self.status or lifecycle.STATUS[state] == self.status) and self.wants(spec)
+        return (not self.status or lifecycle.STATUS[state] == self.status) and self.matches_spec(
+            spec
+        )
 
 
 def _live(job: Job) -> JobView:
@@ -345,7 +348,7 @@ def control(state: State, kind: Kind, name: str) -> Control:
     return state.tables.controls.find(kind, name)
 
 
-def opening(state: State) -> Opening | None:
+def access_activation(state: State) -> Opening | None:
     """Return the record of when access control was turned on, or None while it is off."""
     return state.tables.access.opening
 

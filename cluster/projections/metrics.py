@@ -132,7 +132,7 @@ class Metrics:
         await load()
         state = self._state()
         queues = None if self.is_behind else views.queue_counts(state)
-        own = list(self._own(state))
+        own = list(self._node_metrics(state))
         writers = [take() for take in self._sources]
 
         def write() -> bytes:
@@ -145,13 +145,13 @@ class Metrics:
 
     def collect(self) -> Iterable[Metric]:
         state = self._state()
-        yield from self._own(state)
+        yield from self._node_metrics(state)
         if not self.is_behind:
             yield from _of_queues(views.queues(state))
         for take in self._sources:
             yield from take()()
 
-    def _own(self, state: State) -> Iterable[Metric]:
+    def _node_metrics(self, state: State) -> Iterable[Metric]:
         """Yields all metrics except those of queues and of registered sources."""
         if not self.is_behind:
             yield from self._of_state(state)

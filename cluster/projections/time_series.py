@@ -55,7 +55,7 @@ class Ring:
     def add(self, at_ms: int, point: Point) -> None:
         step = at_ms // self.step_ms
         if self._points and self._points[-1][0] == step:  # still the same minute
-            point = _together(self._points.pop()[1], point)
+            point = _merge_points(self._points.pop()[1], point)
         self._points.append((step, point))
         while self._points[0][0] <= step - self.steps:
             self._points.popleft()
@@ -66,7 +66,7 @@ class Ring:
         known = dict(self._points)
         if latest is not None:
             step = open_ms // self.step_ms
-            known[step] = _together(known[step], latest) if step in known else latest
+            known[step] = _merge_points(known[step], latest) if step in known else latest
         since, before = min(known, default=last + 1), Point()
         found: list[Point | None] = []
         for step in range(last - self.steps + 1, last + 1):
@@ -90,7 +90,7 @@ class Ring:
         self._points.clear()
 
 
-def _together(before: Point, after: Point) -> Point:
+def _merge_points(before: Point, after: Point) -> Point:
     sums = [old + new for old, new in zip(before[: len(COUNTS)], after, strict=False)]
     return Point(*sums, *after[len(COUNTS) :])
 

@@ -204,12 +204,12 @@ def stack_line(frame: FrameType | None, frames_max: int = FRAMES_MAX) -> str:
     """Format a stack as `file:line in function`, innermost first, joined by ` < `."""
     places: list[str] = []
     while frame is not None and len(places) < frames_max:
-        places.append(_place(frame))
+        places.append(_frame_location(frame))
         frame = frame.f_back
     return " < ".join(places + ["..."] * (frame is not None))
 
 
-def _place(frame: FrameType) -> str:
+def _frame_location(frame: FrameType) -> str:
     path = "/".join(PurePath(frame.f_code.co_filename).parts[-PARTS_SHOWN:])
     return f"{path}:{frame.f_lineno} in {frame.f_code.co_name}"
 
@@ -237,14 +237,14 @@ def task_stacks() -> tuple[int, list[str]]:
 def _task_line(task: asyncio.Task[object]) -> str:
     name = task.get_name()
     shown = "task" if name.startswith("Task-") else name
-    return f"{shown}: {' < '.join(_awaiting(task.get_coro()))}"
+    return f"{shown}: {' < '.join(_await_chain(task.get_coro()))}"
 
 
-def _awaiting(coroutine: object) -> Iterator[str]:
+def _await_chain(coroutine: object) -> Iterator[str]:
     """Yield the location of each coroutine in an await chain, outermost first."""
     for _ in range(FRAMES_MAX):
         frame = getattr(coroutine, "cr_frame", None)
         if frame is None:
             return
-        yield _place(frame)
+        yield _frame_location(frame)
         coroutine = getattr(coroutine, "cr_await", None)

@@ -39,15 +39,15 @@ def _of_groups(proc: Path, cgroups: Path) -> Iterator[Bound]:
     for line in _text(proc / "cgroup").splitlines():
         number, names, path = [*line.split(":", 2), "", ""][:3]
         if number == "0" and not names:
-            for folder in _upwards(cgroups, path):
+            for folder in _folder_and_ancestors(cgroups, path):
                 yield Bound(_number(folder / "memory.max"), str(folder), _anon(folder, "anon"))
         elif "memory" in names.split(","):
-            for folder in _upwards(cgroups / "memory", path):
+            for folder in _folder_and_ancestors(cgroups / "memory", path):
                 limit = _number(folder / "memory.limit_in_bytes")
                 yield Bound(limit, str(folder), _anon(folder, "total_rss"))
 
 
-def _upwards(root: Path, path: str) -> Iterator[Path]:
+def _folder_and_ancestors(root: Path, path: str) -> Iterator[Path]:
     """Yield a cgroup's folder and its ancestors. In a container, the cgroup may be the root."""
     folder = root / path.strip("/")
     while folder != root and root in folder.parents:

@@ -72,7 +72,7 @@ class Vitals:
         self.loop.stop()
         logging.getLogger(LOGGERS).removeHandler(self.recent)
 
-    def opened(self, number: int) -> bool:
+    def note_descriptor(self, number: int) -> bool:
         """Record a new connection's descriptor, and return False if too few are left to accept it.
         The kernel assigns the lowest free number, so the number shows how many are in use."""
         files = self.files

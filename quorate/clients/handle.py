@@ -231,7 +231,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
                 logger.debug("cannot find out why job %s waits: %s", self.id, error)
                 return ""
             why = f"no worker serves queue {view.queue} and runs {view.name}"
-        if self.client.waiter.is_news(view.queue, view.name):
+        if self.client.waiter.is_first_warning(view.queue, view.name):
             logger.warning("job %s (%s) waits: %s", self.id, view.name, why)
         return why
 

@@ -132,7 +132,7 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
     return ids, errors
 
 
-async def _post_readable(
+async def _post_valid_jobs(
     transport: Transport, jobs: Sequence[bytes], waited_seconds: float = 0.0
 ) -> Posted:
     """Calls `post_batch`. If some jobs make the node refuse the whole request, because they are
@@ -151,7 +151,7 @@ async def _post_readable(
     ids: list[str | None] = [None] * len(jobs)
     if places:
         good = [jobs[place] for place in places]
-        good_ids, good_errors = await _post_readable(transport, good, waited_seconds)
+        good_ids, good_errors = await _post_valid_jobs(transport, good, waited_seconds)
         errors |= {places[n]: error for n, error in good_errors.items()}
         for place, job_id in zip(places, good_ids, strict=True):
             ids[place] = job_id
@@ -203,7 +203,7 @@ def _warn(warnings: Sequence[str]) -> None:
 async def submit_one(transport: Transport, request: JobRequest) -> str:
     """Submits one job in its own request and returns its id. Raises the node's error for the
     job."""
-    (job_id,), errors = await _post_readable(transport, texts_of((request,)))
+    (job_id,), errors = await _post_valid_jobs(transport, texts_of((request,)))
     if errors or job_id is None:
         raise errors.get(0) or QuorateError(
             "the node's response to a submission has neither an id nor an error for this job"
@@ -224,7 +224,7 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
     while start < len(encoded):
         end = _chunk_end(encoded, start, BATCH_JOBS_MAX, transport.part_bytes_max)
         try:
-            chunk_ids, chunk_errors = await _post_readable(transport, encoded[start:end])
+            chunk_ids, chunk_errors = await _post_valid_jobs(transport, encoded[start:end])
         except PayloadTooLarge as error:
             if _shrink_requests(transport, encoded[start:end]):
                 continue
@@ -339,7 +339,7 @@ class Submitter:
         waited_seconds = max(0.0, began_at - max(batch[0].since, self._outage_since))
         try:
             jobs = [item.job for item in batch]
-            ids, errors = await _post_readable(self._transport, jobs, waited_seconds)
+            ids, errors = await _post_valid_jobs(self._transport, jobs, waited_seconds)
             self._outage_since = math.inf
             refused = QuorateError(
                 "the node's response to a submission has neither an id nor an error for this job"

@@ -34,7 +34,7 @@ class _Reported:
     def __init__(self) -> None:
         self._warned: set[tuple[str, str]] = set()
 
-    def is_news(self, queue: str, name: str) -> bool:
+    def is_first_warning(self, queue: str, name: str) -> bool:
         """Returns True the first time that it is called for this queue and task."""
         if (queue, name) in self._warned or len(self._warned) >= WARNINGS_MAX:
             return False
@@ -74,8 +74,8 @@ class Waiter(_Reported):
     def __init__(self, get: Get, ask: Ask) -> None:
         super().__init__()
         self._get = get
-        self._ask = ask
-        self._blocking = 0
+        self._get_statuses = ask
+        self._long_polls = 0
         # Job id -> futures of its waiters. True grants a long poll; False means that the job ended.
         self._waiters: dict[str, set[asyncio.Future[bool]]] = {}
         # A heap, newest job first, that may contain obsolete entries.
@@ -86,7 +86,7 @@ class Waiter(_Reported):
     @property
     def is_crowded(self) -> bool:
         """Whether all long polls are in use, so that further waits should send few requests."""
-        return self._blocking >= BLOCKING_MAX
+        return self._long_polls >= BLOCKING_MAX
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
         """Returns the job when it finishes, or in its current state after `seconds`.
@@ -94,34 +94,34 @@ class Waiter(_Reported):
         The wait uses its own long poll. If BLOCKING_MAX long polls are already open, it shares
         periodic status requests with the other waits until a long poll is free.
         """
-        if self._blocking < BLOCKING_MAX:
-            self._blocking += 1
-            return await self._block(job_id, seconds)
+        if self._long_polls < BLOCKING_MAX:
+            self._long_polls += 1
+            return await self._long_poll(job_id, seconds)
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + seconds
-        has_place = await self._wait_together(job_id, seconds)
+        has_long_poll = await self._wait_together(job_id, seconds)
         try:
-            if has_place:
-                return await self._block(job_id, max(give_up_at - loop.time(), 0.0))
+            if has_long_poll:
+                return await self._long_poll(job_id, max(give_up_at - loop.time(), 0.0))
             async with self._reads:
                 return await self._get(job_id, None)
         except ClientClosed as error:
             raise error if isinstance(error, ClosedMeanwhile) else ClosedMeanwhile() from error
 
-    async def _block(self, job_id: str, seconds: float) -> JobView:
+    async def _long_poll(self, job_id: str, seconds: float) -> JobView:
         try:
             return await self._get(job_id, seconds)
         finally:
-            self._pass_on()
+            self._release_long_poll()
 
-    def _pass_on(self) -> None:
+    def _release_long_poll(self) -> None:
         """Hands a freed long poll to the newest waiting job."""
         while self._newest:
             for future in self._waiters.get(heapq.heappop(self._newest)[1], ()):
                 if not future.done():
                     future.set_result(True)
                     return
-        self._blocking -= 1
+        self._long_polls -= 1
 
     async def _wait_together(self, job_id: str, seconds: float) -> bool:
         """Waits until the job ends or `seconds` pass. Returns True early if a long poll is free."""
@@ -140,7 +140,7 @@ class Waiter(_Reported):
             await asyncio.wait((future,), timeout=seconds)
         except asyncio.CancelledError:
             if future.done() and not future.exception() and future.result():
-                self._pass_on()
+                self._release_long_poll()
             raise
         finally:
             waiting.discard(future)
@@ -166,7 +166,7 @@ class Waiter(_Reported):
     async def _round(self, ids: Sequence[str]) -> bool:
         ended = False
         for start in range(0, len(ids), ASK_IDS_MAX):
-            for item in await self._ask(ids[start : start + ASK_IDS_MAX]):
+            for item in await self._get_statuses(ids[start : start + ASK_IDS_MAX]):
                 # An unknown job ends the wait too: its own request will say so.
                 if item.status in FINISHED or not item.ok:
                     ended = self._end(item.id) or ended

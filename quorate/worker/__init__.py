@@ -243,9 +243,9 @@ class Worker:
         self._task: asyncio.Task[None] | None = None
         self._leave_by = 0.0  # the shutdown deadline in loop time, or 0
         # Only this worker advertises the resources, so that they are not counted twice.
-        self.beside = [self._only(task, queues, labels) for task, queues in bound.items()]
+        self.beside = [self._companion_for(task, queues, labels) for task, queues in bound.items()]
 
-    def _only(self, task: str, queues: Sequence[str], labels: Mapping[str, str]) -> Worker:
+    def _companion_for(self, task: str, queues: Sequence[str], labels: Mapping[str, str]) -> Worker:
         """Returns a companion worker with the same settings that runs only this built-in task."""
         other = Worker(
             nodes=self.nodes,
@@ -325,7 +325,7 @@ class Worker:
         tools.lend, tools.slotless = runner.lend, outbox.measures.put_slotless
         secrets = SecretReader(self.nodes, self._credentials, outbox.mask)
         outputs = OutputStore(self._large_outputs, outbox.mask, secrets)
-        runner.fill, runner.keep = outputs.fill, outputs.keep
+        runner.resolve_references, runner.store_large_output = outputs.fill, outputs.keep
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
         self._watch_for_hangs(runner, watchdog)

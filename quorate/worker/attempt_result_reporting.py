@@ -47,7 +47,7 @@ class OutcomeReporter:
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None
     ) -> None:
         """Reports the attempt's result, which depends on its stop reason and its error."""
-        run.settled = True
+        run.is_reported = True
         reason = run.stop_reason
         if reason in (CANCELLED, STALE, LEFT):
             return
@@ -55,14 +55,14 @@ class OutcomeReporter:
             logger.info(
                 "job %d (%s) is handed back to the cluster without using a retry: %s",
                 run.key[0],
-                run.kind.name,
+                run.definition.name,
                 error,
             )
             self._outbox.released(run.key)
         elif reason == TIMEOUT:
             self._fail_timeout(run, error)
         elif error is None:
-            self._outbox.done(run.key, output, run.log_text())
+            self._outbox.completed(run.key, output, run.log_text())
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else text_of(error)
             message = message or "the attempt was stopped at the cluster's request"
@@ -75,7 +75,7 @@ class OutcomeReporter:
     def hand_back(self, run: RunningAttempt, error: BaseException | None = None) -> None:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
         is_begun = run.started and not isinstance(error, NeverStarted)
-        if not is_begun or "shutdown" in run.kind.executor.repeats:
+        if not is_begun or "shutdown" in run.definition.executor.repeats:
             self._outbox.released(run.key)
             return
         message = (
@@ -92,10 +92,12 @@ class OutcomeReporter:
             return
         if isinstance(error, BeginAgain) and run.context().begin_again(error.payload):
             return
-        if isinstance(error, ProcessCrashed) and "crash" not in run.kind.executor.repeats:
+        if isinstance(error, ProcessCrashed) and "crash" not in run.definition.executor.repeats:
             retryable = False
         else:
-            retryable = not isinstance(error, (NonRetryable, *run.kind.executor.non_retryable))
+            retryable = not isinstance(
+                error, (NonRetryable, *run.definition.executor.non_retryable)
+            )
             retryable = retryable and not run.is_failed_step(error)
         error_type = type_name(error)
         if isinstance(error, asyncio.CancelledError):
@@ -114,7 +116,7 @@ class OutcomeReporter:
         logger.info(
             "job %d (%s) is postponed, and runs again later without using a retry: %s",
             run.key[0],
-            run.kind.name,
+            run.definition.name,
             shown,
         )
         self._outbox.failed(
@@ -122,13 +124,13 @@ class OutcomeReporter:
         )
 
     def _fail_timeout(self, run: RunningAttempt, error: BaseException | None) -> None:
-        message = f"ran longer than its timeout of {run.kind.timeout_ms / 1000:g} s"
+        message = f"ran longer than its timeout of {run.definition.timeout_ms / 1000:g} s"
         if isinstance(error, asyncio.CancelledError) and (detail := text_of(error)):
             message = f"{message}: {detail}"[:MESSAGE_CHARS_MAX]
         cause = error.__cause__ if error is not None else None
         if cause is not None and (trace := trace_of(cause)):  # where the function was interrupted
             run.context().keep_log(trace)
-        retryable = "timeout" in run.kind.executor.repeats
+        retryable = "timeout" in run.definition.executor.repeats
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
         self._outbox.failed(run.key, TIMEOUT, message, retryable, run.log_text())
 
@@ -141,7 +143,7 @@ class OutcomeReporter:
         *,
         is_final: bool = False,
     ) -> None:
-        log_failure(run.key, run.kind.name, error_type, text, error, self._outbox.mask)
+        log_failure(run.key, run.definition.name, error_type, text, error, self._outbox.mask)
         # A pool process notifies its own watchers.
         if WATCHERS and not isinstance(error, ReportedRemoteError):
             masked_text = self._outbox.mask(text)
@@ -155,17 +157,17 @@ class OutcomeReporter:
         if run.stop_reason not in (None, TIMEOUT) or _has_cleaned_up(run, error):
             outcome = "stopped"
         elif error is not None or run.stop_reason == TIMEOUT:
-            executor = run.kind.executor
+            executor = run.definition.executor
             is_final = isinstance(error, (NonRetryable, *executor.non_retryable)) or (
                 run.stop_reason == TIMEOUT and "timeout" not in executor.repeats
             )
-            is_last = is_final or run.failures >= run.kind.max_retries
+            is_last = is_final or run.failures >= run.definition.max_retries
             outcome = "failed" if is_last else "retried"
             if error is not None and is_postponed(error):
                 outcome = "postponed"
             elif isinstance(error, BeginAgain):
                 outcome = "completed"
-        notify_ended(run.kind.name, run.kind.queue, seconds, outcome)
+        notify_ended(run.definition.name, run.definition.queue, seconds, outcome)
 
     def refuse_unknown(self, key: Key, name: str, known: Iterable[str]) -> None:
         """Fails a job whose task this worker does not have."""

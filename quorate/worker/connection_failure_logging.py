@@ -18,7 +18,7 @@ REASONS_MAX = 20
 
 
 class OutageLog:
-    """Rate-limits the log lines of one outage, from the first failure until `over`."""
+    """Rate-limits the log lines of one outage, from the first failure until `end_outage`."""
 
     def __init__(self) -> None:
         self._reasons: set[str] = set()
@@ -26,7 +26,7 @@ class OutageLog:
         self._again_at = 0.0
         self._pause_seconds = AGAIN_FIRST_SECONDS
 
-    def met(self, reason: str) -> None:
+    def record_failure(self, reason: str) -> None:
         """Records a failed connection attempt."""
         now, reason = time.monotonic(), masked(reason)
         if not self._reasons:
@@ -47,6 +47,6 @@ class OutageLog:
         if len(self._reasons) < REASONS_MAX:
             self._reasons.add(reason)
 
-    def over(self) -> None:
+    def end_outage(self) -> None:
         """Ends the outage, because a node has answered."""
         self._reasons.clear()

@@ -139,7 +139,7 @@ class StepOutbox:
         begun = self._begun.pop(frame.seq, [])
         for (_, answer), at_ms, holds in zip(begun, frame.created_ms, frame.holds, strict=False):
             if not answer.done():
-                answer.set_result(_fresh(at_ms, holds) if at_ms else None)
+                answer.set_result(_empty_journal(at_ms, holds) if at_ms else None)
 
     def _saved(self, frame: Saved) -> None:
         """Resolves the saved steps. Those that got no number are resent by HTTP."""
@@ -176,7 +176,7 @@ class StepOutbox:
             self.link.ask(store)
 
 
-def _fresh(created_ms: int, holds: bool) -> StepsAnswer:
+def _empty_journal(created_ms: int, holds: bool) -> StepsAnswer:
     return StepsAnswer([], created_at=EPOCH + created_ms * MILLISECOND, holds=holds)
 
 

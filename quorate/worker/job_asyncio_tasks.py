@@ -26,7 +26,7 @@ from ..wire.parsing.trace_context_in_payload import split_origin
 from .attempt_result_reporting import OutcomeReporter
 from .frame_decoding import Key
 from .job_context_backend import JobPort
-from .large_output_store import ASKED_BYTES_MIN, bounded
+from .large_output_store import SMALL_OUTPUT_BYTES, bounded
 from .report_queue import ReportQueue
 from .running_attempt import RunningAttempt
 
@@ -48,12 +48,12 @@ class JobTasks(JobPort):
         self._variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[RunningAttempt] = deque()
         # the next shared task, which is already scheduled
-        self._spare: asyncio.Task[None] | None = None
+        self._next_task: asyncio.Task[None] | None = None
         self._changed: asyncio.Event | None = None
-        # `fill` resolves the references in a payload. `keep` stores a large output and returns its
-        # reference.
-        self.fill: Callable[[Key, bytes], Awaitable[bytes]] | None = None
-        self.keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None
+        # `resolve_references` resolves the references in a payload. `store_large_output` stores a
+        # large output and returns its reference.
+        self.resolve_references: Callable[[Key, bytes], Awaitable[bytes]] | None = None
+        self.store_large_output: Callable[[Key, bytes], Awaitable[bytes]] | None = None
 
     @property
     def running(self) -> dict[Key, RunningAttempt]:
@@ -69,45 +69,45 @@ class JobTasks(JobPort):
         """Returns the latest deadline of the running attempts, or 0 if there are none."""
         return max([run.stop_at or math.inf for run in [*self._running.values()]], default=0.0)
 
-    def _run_alone(self, run: RunningAttempt) -> None:
-        work = self._run(run)
+    def _run_in_own_task(self, run: RunningAttempt) -> None:
+        work = self._run_attempt(run)
         if self._loop.get_task_factory() is not None:
-            work = _in_turn(work)
+            work = _deferred(work)
         run.task = self._loop.create_task(work, context=self._variables.copy())
 
-    def _new_spare(self) -> asyncio.Task[None]:
+    def _create_shared_task(self) -> asyncio.Task[None]:
         variables = self._variables.copy()
         work = self._run_queued(variables)
         if self._loop.get_task_factory() is None:
-            return CommonTask(work, loop=self._loop, context=variables)
-        return self._loop.create_task(_in_turn(work), context=variables)
+            return SharedTask(work, loop=self._loop, context=variables)
+        return self._loop.create_task(_deferred(work), context=variables)
 
     async def _run_queued(self, variables: Variables) -> None:
         """Runs queued jobs until one of them has waited, or has left something behind.
 
-        While anything is queued a spare task is scheduled, so this one may end at any time."""
-        self._spare = None
-        task, queue = cast(CommonTask, asyncio.current_task(self._loop)), self._queue
+        While a job is queued, `_next_task` is scheduled, so this task may end at any time."""
+        self._next_task = None
+        task, queue = cast(SharedTask, asyncio.current_task(self._loop)), self._queue
         # A task from a user's task factory cannot report `is_tied`, so it runs only one job.
         slice_end = -math.inf
-        if isinstance(task, CommonTask):
+        if isinstance(task, SharedTask):
             slice_end, task.is_tied = self._loop.time() + SLICE_SECONDS, False
         time = self._loop.time
         while queue:
             run = queue.popleft()
-            executor = run.kind.executor
+            executor = run.definition.executor
             if executor.waits:
-                self._run_alone(run)
+                self._run_in_own_task(run)
                 continue
-            if queue and self._spare is None:
-                self._spare = self._new_spare()
-            spare, run.task = self._spare, task
+            if queue and self._next_task is None:
+                self._next_task = self._create_shared_task()
+            next_task, run.task = self._next_task, task
             CURRENT.set(get_context := run.context)
             before = variables.copy()
-            await self._run(run, get_context)
-            if spare is None:
+            await self._run_attempt(run, get_context)
+            if next_task is None:
                 return  # it was the last one, and may have waited
-            if spare is not self._spare:
+            if next_task is not self._next_task:
                 executor.waits = True
                 return
             try:  # Ends the task if the job has changed it.
@@ -121,25 +121,31 @@ class JobTasks(JobPort):
         has ended."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
 
-    async def _run(self, run: RunningAttempt, get_context: GetContext | None = None) -> None:
+    async def _run_attempt(
+        self, run: RunningAttempt, get_context: GetContext | None = None
+    ) -> None:
         """Runs one attempt and reports its end. A shared task has already set `get_context`."""
         if get_context is None:
             CURRENT.set(get_context := run.context)
         run.started = True
-        kind, begun_at = run.kind, self._loop.time() if WATCHERS else 0.0
+        definition, begun_at = run.definition, self._loop.time() if WATCHERS else 0.0
         output: bytes | None = None
         error: BaseException | None = None
         try:
             if run.stop_reason is not None:  # told to stop before the first step
                 raise asyncio.CancelledError
-            is_ready = not (kind.has_references or run.has_steps)
-            payload = run.payload if is_ready else await self._prepared(run)
-            value = await kind.executor.start(payload, get_context)
+            is_ready = not (definition.has_references or run.has_steps)
+            payload = run.payload if is_ready else await self._prepare(run)
+            value = await definition.executor.start(payload, get_context)
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
             output = None if value is None else payloads.encode_result(value)
-            if output is not None and len(output) > ASKED_BYTES_MIN:
-                output = await self.keep(run.key, output) if self.keep else bounded(output)
+            if output is not None and len(output) > SMALL_OUTPUT_BYTES:
+                output = (
+                    await self.store_large_output(run.key, output)
+                    if self.store_large_output
+                    else bounded(output)
+                )
         except BaseException as caught:  # sys.exit() in a task must not end the worker
             if self._is_collected(caught, run.task):
                 raise
@@ -152,7 +158,7 @@ class JobTasks(JobPort):
             await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
         if error is None and run.stop_reason is None:
             log = None if run.created_context is None else run.log_text()
-            self._outbox.done(run.key, output, log, frees_slot=self.accepting)
+            self._outbox.completed(run.key, output, log, frees_slot=self.accepting)
         else:
             self._end_with_error(run, output, error)
         if begun_at:
@@ -167,7 +173,7 @@ class JobTasks(JobPort):
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None
     ) -> None:
         """Reports an attempt that has failed or was stopped, and frees its slot."""
-        if not run.settled:
+        if not run.is_reported:
             self._outcomes.settle(run, output, error)
         if run.stop_reason is not None:
             del self._stopping[run.key]
@@ -175,25 +181,29 @@ class JobTasks(JobPort):
         if self.accepting:
             self._outbox.credit(1)
 
-    async def _prepared(self, run: RunningAttempt) -> bytes:
+    async def _prepare(self, run: RunningAttempt) -> bytes:
         """Fetches what the job needs before it starts, and returns its payload."""
-        if run.has_steps and isinstance(run.kind.executor, AsyncFunction):
+        if run.has_steps and isinstance(run.definition.executor, AsyncFunction):
             # Otherwise the function's own timers would run while its steps are fetched.
             await run.context().function().read_journal()
-        if not run.kind.has_references:
+        if not run.definition.has_references:
             return run.payload
         payload, run.origin = split_origin(run.payload)
-        return payload if self.fill is None else await self.fill(run.key, payload)
+        return (
+            payload
+            if self.resolve_references is None
+            else await self.resolve_references(run.key, payload)
+        )
 
 
-async def _in_turn(work: Coroutine[Any, Any, None]) -> None:
+async def _deferred(work: Coroutine[Any, Any, None]) -> None:
     """Delays `work`, because `asyncio.eager_task_factory` starts it before returning the task."""
     with closing(work):
         await asyncio.sleep(0)
         await work
 
 
-class CommonTask(asyncio.Task[None]):
+class SharedTask(asyncio.Task[None]):
     """An asyncio task that several jobs share in turn, until one of them ties state to it.
 
     Libraries keep state by task, such as database sessions with `scopefunc=asyncio.current_task`,

@@ -61,7 +61,7 @@ class JobPort:
     def hurry_checkpoint(self) -> None:
         """Sends the checkpoints at once, so that they arrive with the log lines that they belong
         to."""
-        self._on_loop(self._outbox.checkpoints.hurry)
+        self._on_loop(self._outbox.checkpoints.make_due)
 
     def report_used(self, context: Context, name: str, amount: int) -> None:
         """Reports the job's actual cost; from any thread."""
@@ -79,7 +79,7 @@ class JobPort:
     def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Queues a stream chunk. If the buffer is full, a thread blocks here, and a caller on the
         event loop gets an awaitable."""
-        sending = self._outbox.pieces.of(context.key, self._on_loop)
+        sending = self._outbox.stream_chunks.of(context.key, self._on_loop)
         sending.put(step, text)
         if sending.has_room:
             return DONE
@@ -89,7 +89,7 @@ class JobPort:
         return DONE
 
     def sending_of(self, context: Context) -> ChunkBuffer | None:
-        return self._outbox.pieces.find(context.key)
+        return self._outbox.stream_chunks.find(context.key)
 
     def report_waiting(self, context: Context, more: int) -> None:
         """Counts a wait that begins (+1) or ends (-1). A waiting job frees its slot, because the
@@ -159,7 +159,7 @@ class JobPort:
             return error
         function = context.function()
         if function.needs_finish or context.unawaited is not None:
-            await function.finish(error, gives_up=lambda: run.settled)
+            await function.finish(error, gives_up=lambda: run.is_reported)
         if context.is_cleaning_up and (error is None or isinstance(error, BeginAgain)):
             return asyncio.CancelledError()
         return error

@@ -156,7 +156,7 @@ class StoreSweeper:
         while some := await run_in_daemon_thread(lambda: [*islice(names, NAMES_AT_ONCE)]):
             began = time.monotonic()
             await run_in_daemon_thread(partial(index.add, some))
-            await _rest(began)
+            await _throttle(began)
         await run_in_daemon_thread(index.order)
 
     async def _find_forgotten(self, index: StoreIndex) -> None:
@@ -195,7 +195,7 @@ class StoreSweeper:
         raw = None if body is None else msgspec.json.encode(body)
         began = time.monotonic()
         answer = await self._transport.request(method, f"/v1/store{path}", raw, answer_seconds=300)
-        await _rest(began)
+        await _throttle(began)
         return read(answer.body, kind)
 
     async def _keep_lock(self) -> None:
@@ -205,7 +205,7 @@ class StoreSweeper:
             self._renewed_at = time.monotonic()
 
 
-async def _rest(began: float) -> None:
+async def _throttle(began: float) -> None:
     """Throttles the sweep, so that scanning a million files does not slow down other work."""
     await asyncio.sleep(min((time.monotonic() - began) * REST, REST_SECONDS_MAX))
 

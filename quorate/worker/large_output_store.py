@@ -31,7 +31,7 @@ T = TypeVar("T")
 logger = logging.getLogger("quorate.worker")
 
 MARKS = (SECRET_MARK, MARK, ORIGIN_MARK)  # markers that a worker resolves before a job runs
-ASKED_BYTES_MIN = 64 << 10  # The cluster accepts smaller outputs from any job.
+SMALL_OUTPUT_BYTES = 64 << 10  # The cluster accepts smaller outputs from any job.
 LIMIT_BYTES = 1 << 20
 OUTPUT_BYTES_MAX = 4 << 20  # without a store; the cluster's limit is usually lower
 ANSWER_SECONDS = 10.0  # how long a starting worker waits for the store

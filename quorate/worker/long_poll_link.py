@@ -106,11 +106,11 @@ class PollLink:
         self._transport = Transport(
             parts.nodes,
             retry_seconds=30.0,
-            on_trouble=self._outage_log.met,
+            on_trouble=self._outage_log.record_failure,
             credentials=parts.credentials,
         )
         self._chunk_poster = ChunkPoster(
-            parts.outbox.pieces, parts.outbox.mask.json, self._put_chunks
+            parts.outbox.stream_chunks, parts.outbox.mask.json, self._put_chunks
         )
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
@@ -128,7 +128,7 @@ class PollLink:
         self._parts.outbox.restart((), 0)
         loop = asyncio.get_running_loop()
         self._loops = [
-            loop.create_task(self._forever(step))
+            loop.create_task(self._repeat_forever(step))
             for step in (self._poll, self._heartbeat, self._report)
         ]
         try:
@@ -162,7 +162,7 @@ class PollLink:
         for part in self._loops:
             part.cancel()
 
-    async def _forever(self, step: Any) -> None:
+    async def _repeat_forever(self, step: Any) -> None:
         """Repeats `step` forever, despite any error other than WorkerRefused."""
         while True:
             try:
@@ -174,7 +174,8 @@ class PollLink:
             except Unavailable:
                 await asyncio.sleep(PAUSE_SECONDS)  # The transport has logged the reason.
             except AccessDenied as error:
-                self._outage_log.met(error.message)  # jobs still run, and a key can be renewed
+                # jobs still run, and a key can be renewed
+                self._outage_log.record_failure(error.message)
                 await asyncio.sleep(DENIED_PAUSE_SECONDS)
             except QuorateError as error:
                 logger.info("%s", error)
@@ -201,12 +202,13 @@ class PollLink:
                 except AccessDenied as error:
                     if before is None:
                         raise WorkerRefused(error.message, code=error.code) from error
-                    self._outage_log.met(error.message)  # jobs still run, and a key can be renewed
+                    # jobs still run, and a key can be renewed
+                    self._outage_log.record_failure(error.message)
                     await asyncio.sleep(DENIED_PAUSE_SECONDS)
                 except QuorateError as error:
-                    self._outage_log.met(str(error))
+                    self._outage_log.record_failure(str(error))
                     await asyncio.sleep(PAUSE_SECONDS)
-            self._outage_log.over()
+            self._outage_log.end_outage()
             welcome = read(raw.body, RegisteredAnswer)
             identity.worker_id = self._parts.runner.worker_id = welcome.worker_id
             self._ttl_seconds = max(0.3, welcome.ttl_seconds)
@@ -280,7 +282,7 @@ class PollLink:
                 raise
             self._reports_overruns = False  # a node of an earlier release
             return
-        self._outage_log.over()
+        self._outage_log.end_outage()
         beat = read(response.body, HeartbeatAnswer)
         runner.cancel([(int(item.job_id), item.attempt) for item in beat.cancel])
         runner.stop(
@@ -290,7 +292,7 @@ class PollLink:
         outbox.steps.hold.confirmed(asked_at, self._ttl_seconds)
         wake(runner.running, [(int(item.job_id), item.attempt) for item in beat.woken])
         if beat.tell_again:
-            outbox.pieces.resend()
+            outbox.stream_chunks.resend()
             runner.report_again()
         if beat.drain:
             self._parts.on_drain()
@@ -341,7 +343,7 @@ class PollLink:
                 continue
             except AccessDenied as error:
                 # The key has expired, but the result is still valid.
-                self._outage_log.met(error.message)
+                self._outage_log.record_failure(error.message)
                 await asyncio.sleep(DENIED_PAUSE_SECONDS)
                 continue
             except (Conflict, NotFound):

@@ -90,7 +90,7 @@ class ReportQueue:
         self._report_timer: asyncio.TimerHandle | None = None
         self.checkpoints = CheckpointOutbox(self.wake)
         self.takes_checkpoints = False  # whether the node supports checkpoints
-        self.pieces = ChunkOutbox(self.wake)
+        self.stream_chunks = ChunkOutbox(self.wake)
         self.measures = MeasureOutbox(has_price)
         self.steps = StepOutbox(self.wake, self.mask)
         self.overrunning: set[Key] = set()  # told to stop, but still running
@@ -101,12 +101,14 @@ class ReportQueue:
     def has_unacknowledged(self) -> bool:
         """Whether any sent frame is unacknowledged."""
         return (
-            bool(self._unacked) or self.pieces.has_unacknowledged or self.steps.has_unacknowledged
+            bool(self._unacked)
+            or self.stream_chunks.has_unacknowledged
+            or self.steps.has_unacknowledged
         )
 
     # -- filling -------------------------------------------------------------------------------
 
-    def done(
+    def completed(
         self, key: Key, output: bytes | None, log: str | None, *, frees_slot: bool = False
     ) -> None:
         """Queues a success, with a fast path for jobs without output or log."""
@@ -229,8 +231,8 @@ class ReportQueue:
                 frames.append(encode(("checkpoint", pending[start : start + CHECKPOINTS_AT_ONCE])))
         if self.measures:
             frames += self.measures.frames()
-        if self.pieces:
-            frames += self.pieces.frames(self.mask.json, self._next_number)
+        if self.stream_chunks:
+            frames += self.stream_chunks.frames(self.mask.json, self._next_number)
         self._add_results(frames)
         if not self._overruns_reported:
             self._overruns_reported = True
@@ -316,7 +318,7 @@ class ReportQueue:
                 self.measures.forget(map(_key_of, items))
             self._check_empty()
         else:
-            self.pieces.ack(seq)
+            self.stream_chunks.ack(seq)
 
     def restart(self, stale: Iterable[Key], credit: int) -> None:
         """Queues all unacknowledged results again after a reconnect, except the stale ones.
@@ -341,7 +343,7 @@ class ReportQueue:
         self.checkpoints.resend()
         self.measures.forget(gone)
         self.measures.resend()
-        self.pieces.resend()
+        self.stream_chunks.resend()
         self._overruns_reported = not self.overrunning
         self.wake.set()
         self._check_empty()
@@ -495,7 +497,7 @@ class CheckpointOutbox:
             self._latest.pop(key, None)
             self._unsent.pop(key, None)
 
-    def hurry(self) -> None:
+    def make_due(self) -> None:
         """Makes the pending checkpoints due at once."""
         self._next_at = 0.0
         self._wake.set()

@@ -31,8 +31,8 @@ from .running_attempt import (
     STOP_REASONS,
     STOPPED,
     TIMEOUT,
+    JobDefinition,
     RunningAttempt,
-    SharedJobData,
 )
 
 logger = logging.getLogger("quorate.worker")
@@ -59,7 +59,7 @@ class Runner(JobTasks):
         super().__init__(outbox, self.lend)
         self.slots = slots
         self._renewal_tasks = set()
-        outbox.pieces.is_running = lambda key: key in self.running
+        outbox.stream_chunks.is_running = lambda key: key in self.running
         self._lent_slots = 0
         self._next_stop_at = math.inf  # No timeout expires before this time.
         self._executors = executors
@@ -86,7 +86,7 @@ class Runner(JobTasks):
             self._release_unstarted()
         for run in self.running.values():
             if run.task is task and run.started:
-                self._blocker = run.kind.name
+                self._blocker = run.definition.name
                 if run.stop_at and now >= run.stop_at:
                     if run.stop_reason is None:
                         self._begin_stop(run, TIMEOUT)
@@ -119,17 +119,17 @@ class Runner(JobTasks):
     def start(self, jobs: Sequence[Assignment]) -> None:
         """Starts these jobs. A duplicate is ignored, and its credit is returned."""
         for job in jobs:
-            only = ((job.job_id, job.attempt),), (job.payload,), (job.failures,)
-            self._queue_up(job, *only, job.checkpoint, job.has_steps, job.logical)
+            columns = ((job.job_id, job.attempt),), (job.payload,), (job.failures,)
+            self._enqueue(job, *columns, job.checkpoint, job.has_steps, job.logical)
         self._schedule()
 
     def start_homogeneous(self, jobs: HomogeneousJobs) -> None:
         """Starts a homogeneous batch: jobs with the same task and options."""
         keys = zip(jobs.job_ids, jobs.attempts, strict=True)
-        self._queue_up(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
+        self._enqueue(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
         self._schedule()
 
-    def _queue_up(
+    def _enqueue(
         self,
         options: Assignment | HomogeneousJobs,
         keys: Iterable[Key],
@@ -152,7 +152,7 @@ class Runner(JobTasks):
         self._next_stop_at = min(self._next_stop_at, stop_at or math.inf)
         self.extend_deadline(stop_at or math.inf)
         has_references = any_has(filter(None, payloads), *MARKS)
-        kind = SharedJobData(
+        definition = JobDefinition(
             options.name,
             options.queue,
             timeout_ms,
@@ -163,18 +163,20 @@ class Runner(JobTasks):
             logical,
         )
         running, held = self._running, self._outbox.held
-        launch = self._run_alone if executor.waits else self._queue.append
+        launch = self._run_in_own_task if executor.waits else self._queue.append
         for key, payload, failed in zip(keys, payloads, failures):  # noqa: B905  (may be endless)
             if key in running or key in held:
                 self._outbox.credit(1)
                 continue
-            run = RunningAttempt(key, kind, payload or b"", failed, stop_at, checkpoint, has_steps)
+            run = RunningAttempt(
+                key, definition, payload or b"", failed, stop_at, checkpoint, has_steps
+            )
             running[key] = run
             launch(run)
 
     def _schedule(self) -> None:
-        if self._queue and self._spare is None:
-            self._spare = self._new_spare()
+        if self._queue and self._next_task is None:
+            self._next_task = self._create_shared_task()
         if self._sweeper is None and self._running:
             self._sweep_due = self._loop.time() + SWEEP_SECONDS
             self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
@@ -201,7 +203,7 @@ class Runner(JobTasks):
         for job_id, attempt in may_finish:
             run = self.running.get((job_id, attempt))
             if run is not None and run.stop_reason == STOPPED and not run.interrupted:
-                run.may_finish = run.kind.executor.is_plain and not self._is_releasing
+                run.may_finish = run.definition.executor.is_plain and not self._is_releasing
 
     def drop(self, keys: Iterable[Sequence[int]]) -> None:
         """Stops attempts whose jobs were reassigned, and drops their results."""
@@ -227,13 +229,13 @@ class Runner(JobTasks):
                 run.stop_reason = reason
             return
         is_listening = self._begin_stop(run, reason)
-        if not is_listening and not run.kind.executor.stops_cooperatively:
+        if not is_listening and not run.definition.executor.stops_cooperatively:
             self._interrupt(run)
 
     def _begin_stop(self, run: RunningAttempt, reason: str) -> bool:
         """Marks the attempt as stopping. Returns whether its code was in `wait_cancelled`."""
         run.stop_reason = reason
-        run.stop_since = run.insisted_at = self._loop.time()
+        run.stop_since = run.last_interrupt_at = self._loop.time()
         self._stopping[run.key] = run
         return run.context().request_stop(STOP_REASONS[reason])
 
@@ -250,10 +252,10 @@ class Runner(JobTasks):
     def abandon(self, run: RunningAttempt) -> None:
         """Reports the end of an attempt that does not stop. It keeps its slot until it really
         ends."""
-        if run.settled or run.stop_reason == STOPPED:
+        if run.is_reported or run.stop_reason == STOPPED:
             return
         if run.stop_reason == RELEASED:
-            run.settled = True
+            run.is_reported = True
             self._outcomes.hand_back(run)
         else:
             self._outcomes.settle(run, None, asyncio.CancelledError())
@@ -269,17 +271,17 @@ class Runner(JobTasks):
         self._warn_if_blocked(now)
         for run in [run for run in self._stopping.values() if run.started]:
             if run.may_finish and now < (run.stop_at or math.inf):
-                run.stop_since = run.insisted_at = now  # Its time to stop has not begun yet.
+                run.stop_since = run.last_interrupt_at = now  # Its time to stop has not begun yet.
             elif not run.is_late and now - run.stop_since >= COOPERATIVE_SECONDS:
                 run.is_late = True
                 self._outbox.overrun(run.key)
                 self._interrupt(run)
-            elif now - run.insisted_at >= REINTERRUPT_SECONDS:
+            elif now - run.last_interrupt_at >= REINTERRUPT_SECONDS:
                 self._interrupt_again(run, now)
         if now >= self._next_stop_at:
             self._stop_timed_out(now)
         if self._alarm is not None:
-            self._alarm.postpone() if self.running_count else self._alarm.rest()
+            self._alarm.postpone() if self.running_count else self._alarm.disarm()
         self._sweeper = (
             self._loop.call_later(SWEEP_SECONDS, self._sweep) if self.running_count else None
         )
@@ -298,7 +300,7 @@ class Runner(JobTasks):
         """Warns about a blocked loop, which delays heartbeats and can cost the worker its jobs."""
         late = now - self._sweep_due
         if late > BLOCKED_SECONDS:
-            names = {run.kind.name for run in self.running.values()}
+            names = {run.definition.name for run in self.running.values()}
             others = ", ".join(["a job that has ended", "a busy host", *sorted(names)])
             logger.warning(
                 "the event loop was blocked for %.1f s by %s. Put blocking code in a "
@@ -313,13 +315,15 @@ class Runner(JobTasks):
     def _interrupt_again(self, run: RunningAttempt, now: float) -> None:
         """Interrupts an attempt again. It still counts as running, so that no retry runs
         concurrently."""
-        if run.key[0] in run.kind.executor.staying:
+        if run.key[0] in run.definition.executor.staying:
             return
-        if run.insisted_at == run.stop_since:
+        if run.last_interrupt_at == run.stop_since:
             logger.warning(
-                "job %s (%s) was told to stop, but is still running", run.key[0], run.kind.name
+                "job %s (%s) was told to stop, but is still running",
+                run.key[0],
+                run.definition.name,
             )
-        run.insisted_at = now
+        run.last_interrupt_at = now
         if not run.is_hung and now - run.stop_since >= HUNG_SECONDS:
             run.is_hung = True
             logger.error(
@@ -327,7 +331,7 @@ class Runner(JobTasks):
                 'worker restarts or gives up that slot. Use kind="process" for a task that may '
                 "have to be killed",
                 run.key[0],
-                run.kind.name,
+                run.definition.name,
                 HUNG_SECONDS,
             )
             self.on_hung(run)
@@ -352,9 +356,9 @@ class Runner(JobTasks):
             self._sweeper.cancel()
         if self._alarm is not None:  # Its timer would survive even an `exec`.
             self._alarm.close()
-        tasks = [*filter(None, [self._spare])]
+        tasks = [*filter(None, [self._next_task])]
         for run in running:
-            run.settled = True  # It has not failed, and runs again elsewhere.
+            run.is_reported = True  # It has not failed, and runs again elsewhere.
             tasks += [run.task] if run.task is not None else []
         for task in tasks:
             task.cancel()
@@ -407,13 +411,13 @@ class LoopAlarm:
             signal.signal(signal.SIGALRM, self._handler)
         signal.setitimer(signal.ITIMER_REAL, ALARM_SECONDS, ALARM_SECONDS)
 
-    def rest(self) -> None:
+    def disarm(self) -> None:
         """Stops the timer while no job runs."""
         signal.setitimer(signal.ITIMER_REAL, 0)
 
     def close(self) -> None:
         """Restores the previous signal handler."""
-        self.rest()
+        self.disarm()
         signal.signal(signal.SIGALRM, self._before or signal.SIG_DFL)
 
     def _on_alarm(self, number: int, frame: FrameType | None) -> None:

@@ -30,10 +30,10 @@ STOP_REASONS: dict[str, StopReason] = {
     LEFT: "waiting",
 }
 
-_making = threading.Lock()  # The job's thread and the worker may both ask for the Context.
+_context_lock = threading.Lock()  # The job's thread and the worker may both ask for the Context.
 
 
-class SharedJobData(msgspec.Struct):
+class JobDefinition(msgspec.Struct):
     """The data that the jobs of one assignment batch share."""
 
     name: str
@@ -50,7 +50,7 @@ class RunningAttempt(msgspec.Struct, eq=False):
     """The runner's record of one attempt. It is a Struct for speed, as there is one per job."""
 
     key: Key
-    kind: SharedJobData
+    definition: JobDefinition
     payload: bytes
     failures: int
     stop_at: float  # on the loop's clock; 0 = never
@@ -60,11 +60,11 @@ class RunningAttempt(msgspec.Struct, eq=False):
     started: bool = False
     stop_reason: str | None = None
     stop_since: float = 0.0
-    insisted_at: float = 0.0
+    last_interrupt_at: float = 0.0
     is_late: bool = False  # Its time to stop voluntarily is over.
     is_hung: bool = False  # Interruptions have no effect.
     interrupted: bool = False
-    settled: bool = False  # Its result was reported, but it still takes the slot.
+    is_reported: bool = False  # Its result was reported, but it still takes the slot.
     created_context: Context | None = None  # None until the job first uses its `Context`.
     origin: str = ""  # the trace in which the job was submitted
     may_finish: bool = False  # It was asked to stop, but only its timeout interrupts it.
@@ -72,26 +72,26 @@ class RunningAttempt(msgspec.Struct, eq=False):
     def context(self) -> Context:
         """Returns the attempt's Context, creating it on first use. It is thread-safe."""
         if self.created_context is None:
-            with _making:
+            with _context_lock:
                 if self.created_context is None:
                     self.created_context = self._create_context()
         return self.created_context
 
     def _create_context(self) -> Context:
-        (job_id, attempt), kind = self.key, self.kind
-        context = kind.executor.context(
+        (job_id, attempt), definition = self.key, self.definition
+        context = definition.executor.context(
             job_id,
             attempt,
-            kind.name,
-            queue=kind.queue,
+            definition.name,
+            queue=definition.queue,
             failures=self.failures,
-            max_retries=kind.max_retries,
+            max_retries=definition.max_retries,
             stop_at=self.stop_at,
-            port=kind.port,
+            port=definition.port,
             checkpoint=self.checkpoint,
             origin=self.origin,
         )
-        context.logical_time = kind.logical
+        context.logical_time = definition.logical
         if self.has_steps:
             context.function().expects_past = True
         return context

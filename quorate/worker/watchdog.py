@@ -212,7 +212,7 @@ class ThreadCalls:
         get_context, at = CURRENT.get(), row * CALL.size
         job = getattr(get_context, "__self__", None)
         if isinstance(job, RunningAttempt):
-            name = job.kind.name
+            name = job.definition.name
         else:
             job = get_context()
             name = job.name

@@ -84,11 +84,12 @@ class StreamLink:
                         raise WorkerRefused(str(error), code="unauthorized") from error
                     if self._leaving:
                         break
-                    self._outage_log.met(str(error))  # jobs still run, and a key can be renewed
+                    # jobs still run, and a key can be renewed
+                    self._outage_log.record_failure(str(error))
                 except (LinkLost, aiohttp.ClientError, TimeoutError, OSError) as error:
                     if self._leaving:
                         break
-                    self._outage_log.met(str(error) or type(error).__name__)
+                    self._outage_log.record_failure(str(error) or type(error).__name__)
                 tries = 0 if self._registered else tries + 1
                 pause = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
                 await asyncio.sleep(random.uniform(pause / 4, pause))
@@ -117,7 +118,7 @@ class StreamLink:
         socket = await self._connect(route)
         try:
             await self._register(socket, route.url)
-            await self._converse(socket, route)
+            await self._exchange_frames(socket, route)
         finally:
             self._parts.outbox.steps.close()
             self._close(socket)
@@ -197,19 +198,19 @@ class StreamLink:
         parts.outbox.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
         parts.outbox.measures.is_taken = frames.MEASURES in answer.speaks
         self._takes_usage = frames.USAGE in answer.speaks
-        parts.outbox.pieces.is_taken = frames.PIECES in answer.speaks
+        parts.outbox.stream_chunks.is_taken = frames.PIECES in answer.speaks
         parts.outbox.steps.is_taken = frames.STEPS in answer.speaks
         parts.outbox.restart(answer.stale, parts.runner.free_slots)
         if frames.WHOLE_LOGS in answer.speaks:
             parts.runner.report_again()
         wake(parts.runner.running, parts.runner.running)  # Wake-ups may have been missed.
-        self._outage_log.over()
+        self._outage_log.end_outage()
         logger.info(
             "worker %s is connected to the node %s and takes jobs", answer.worker_id, masked(url)
         )
         parts.on_registered()
 
-    async def _converse(self, socket: aiohttp.ClientWebSocketResponse, route: Route) -> None:
+    async def _exchange_frames(self, socket: aiohttp.ClientWebSocketResponse, route: Route) -> None:
         loop = asyncio.get_running_loop()
         parts = [
             loop.create_task(self._read(socket, route.url)),

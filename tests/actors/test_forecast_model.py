@@ -13,7 +13,6 @@ import pytest
 from cluster.insight.forecast.model import (
     ENDLESS,
     Answer,
-    Begun,
     JobCohort,
     Kind,
     Limit,
@@ -22,6 +21,7 @@ from cluster.insight.forecast.model import (
     Pool,
     Running,
     Share,
+    StartedJobs,
     last_end,
     run,
 )
@@ -137,10 +137,12 @@ def test_the_last_of_many_jobs_is_probably_a_long_one() -> None:
     # An exponential distribution, of which arithmetic knows the longest of a hundred.
     runs = [-100 * math.log(1 - (place + 0.5) / 10) for place in range(10)]
     median = -100 * math.log(1 - 0.5 ** (1 / 100))
-    assert last_end([Begun(0, 100, runs)], 0.5) == pytest.approx(median, 0.01)
+    assert last_end([StartedJobs(0, 100, runs)], 0.5) == pytest.approx(median, 0.01)
     # Of others that began earlier nobody is left.
-    one = last_end([Begun(0, 1, runs)])
-    assert last_end([Begun(0, 90, runs), Begun(2_000, 1, runs)]) == pytest.approx(2_000 + one, 0.01)
+    one = last_end([StartedJobs(0, 1, runs)])
+    assert last_end([StartedJobs(0, 90, runs), StartedJobs(2_000, 1, runs)]) == pytest.approx(
+        2_000 + one, 0.01
+    )
     parts = [Part((), ((0, 100),))]
     answer = course([kind("mail", *runs)], [0], 100, parts=parts)
     assert answer.ended_ms[0] == pytest.approx(median * 1000, 0.05)

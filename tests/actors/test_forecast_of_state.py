@@ -146,11 +146,11 @@ def test_a_burst_comes_at_its_time_and_only_once() -> None:
     before = RunStatistics(days, [], NOW_MS).arrivals
     burst = before.now + 2 * HOUR
     assert (before.expected(lane, burst), before.is_burst(lane, burst)) == (200, True)
-    assert before.early(lane) == 0
+    assert before.early_burst(lane) == 0
     # Today they came half an hour earlier.
     amid = RunStatistics(days, [], NOW_MS + 2 * HOUR_MS - HOUR_MS // 4).arrivals
     amid.add(lane, {burst - HOUR // 2: 200})
-    assert amid.early(lane) == pytest.approx(200, abs=10)
+    assert amid.early_burst(lane) == pytest.approx(200, abs=10)
 
 
 def test_a_task_that_never_ran_matters_only_to_what_ends_after_its_start() -> None:

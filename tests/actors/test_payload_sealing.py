@@ -8,7 +8,7 @@ from typing import Any, get_args
 import msgspec
 
 from cluster.actors.payloads.command_encryption import _SEALS
-from cluster.actors.payloads.encryption_envelopes import Envelopes, opened
+from cluster.actors.payloads.encryption_envelopes import Envelopes, decrypt_envelopes
 from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.alerts.table import AcknowledgeIncident, EscalateIncident, MoveIncident
 from cluster.machine.checkins import HearCheckin, PutCheckin
@@ -62,16 +62,19 @@ def test_what_the_machine_puts_together_is_json_closed_and_open() -> None:
     texts = envelopes.parts([b'{"a":', b',"b":', b"}"])
     closed = texts[0] + envelopes.value(b'[1,"x"]') + texts[1] + b"null" + texts[2]
     assert len(msgspec.json.decode(closed)) == 5
-    assert opened(closed, lambda _: envelopes) == b'{"a":[1,"x"],"b":null}'
+    assert decrypt_envelopes(closed, lambda _: envelopes) == b'{"a":[1,"x"],"b":null}'
     callback = b'%b"job":{"error":"%b"}}' % (
         envelopes.opening(b'{"to":"a",'), b"E: " + envelopes.text('so "bad"').encode()
     )  # fmt: skip
-    assert opened(callback, lambda _: envelopes) == b'{"to":"a","job":{"error":"E: so \\"bad\\""}}'
-    assert set(msgspec.json.decode(opened(closed, lambda _: Envelopes("red", b"x" * 64)))) == {
-        "(encrypted with a key that was deleted)", None
-    }  # fmt: skip
     assert (
-        opened(envelopes.value(b"1"), lambda _: None)
+        decrypt_envelopes(callback, lambda _: envelopes)
+        == b'{"to":"a","job":{"error":"E: so \\"bad\\""}}'
+    )
+    assert set(
+        msgspec.json.decode(decrypt_envelopes(closed, lambda _: Envelopes("red", b"x" * 64)))
+    ) == {"(encrypted with a key that was deleted)", None}
+    assert (
+        decrypt_envelopes(envelopes.value(b"1"), lambda _: None)
         == b'"(encrypted with a key that was deleted)"'
     )
 
@@ -80,15 +83,15 @@ def test_what_looks_like_a_box_in_what_was_in_one_stays_text() -> None:
     """An answer that one node passes on to another is opened by both."""
     envelopes = Envelopes("red", b"k" * 64)
     said = msgspec.json.encode(envelopes.text("hidden"))
-    once = opened(envelopes.value(said), lambda _: envelopes)
-    assert opened(once, lambda _: envelopes) == once
+    once = decrypt_envelopes(envelopes.value(said), lambda _: envelopes)
+    assert decrypt_envelopes(once, lambda _: envelopes) == once
     assert msgspec.json.decode(once) == msgspec.json.decode(said)
 
 
 def test_the_payload_of_a_job_to_follow_can_be_shown_before_anything_is_added_to_it() -> None:
     envelopes = Envelopes("red", bytes(64))
     shown = envelopes.opening(b'{"to":"a",').removesuffix(b",") + b"}"
-    assert msgspec.json.decode(opened(b"[%b,1]" % shown, lambda tenant: envelopes)) == [
+    assert msgspec.json.decode(decrypt_envelopes(b"[%b,1]" % shown, lambda tenant: envelopes)) == [
         {"to": "a"},
         1,
     ]

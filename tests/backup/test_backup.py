@@ -191,7 +191,7 @@ def test_what_finished_after_the_backup_is_in_the_history(tmp_path: Path) -> Non
     command = ["restore", str(tmp_path / "b.tar"), "--log", str(tmp_path / "kept")]
     assert main([*command, "--", *FLAGS, "--data", str(tmp_path / "data")]) == 0
     store = Store(tmp_path / "data" / "history.sqlite")
-    row, standing = store.find(1), store.standing()
+    row, standing = store.find(1), store.write_progress()
     store.close()
     assert row is not None
     assert (row.index, row.status, row.output) == (40, "completed", b"42")

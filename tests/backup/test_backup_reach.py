@@ -41,7 +41,7 @@ def restored(*arguments: object, data: Path) -> int:
 def test_a_restore_does_not_end_before_a_backup_beside_the_log(
     backup_folder: BackupFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    old, new = (full.path for full in backup_folder.fulls())
+    old, new = (full.path for full in backup_folder.full_backups())
     data = tmp_path / "data"
     lose_the_end(backup_folder)
     assert restored(old, "--log", backup_folder.folder, data=data) == 1
@@ -58,7 +58,7 @@ def test_a_restore_does_not_end_before_a_backup_beside_the_log(
 def test_a_gap_in_the_log_names_the_backup_that_leads_beyond_it(
     backup_folder: BackupFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    old, new = (full.path for full in backup_folder.fulls())
+    old, new = (full.path for full in backup_folder.full_backups())
     lose_the_end(backup_folder)
     keep(backup_folder.folder, NODE_B, 7, 9)
     assert restored(old, "--log", backup_folder.folder, data=tmp_path / "data") == 1
@@ -70,7 +70,7 @@ def test_a_backup_that_knows_no_more_than_the_log_is_no_reason_to_refuse(
     backup_folder: BackupFolder, tmp_path: Path
 ) -> None:
     """Its place in the log may be that of an entry that changed nothing here."""
-    old = backup_folder.fulls()[0].path
+    old = backup_folder.full_backups()[0].path
     write_backup(backup_folder.path_for(93, 9_000), replayed(9), 93)
     assert restored(old, "--log", backup_folder.folder, data=tmp_path / "data") == 0
 
@@ -78,7 +78,7 @@ def test_a_backup_that_knows_no_more_than_the_log_is_no_reason_to_refuse(
 def test_another_clusters_backup_beside_the_log_is_no_reason_either(
     backup_folder: BackupFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = backup_folder.fulls()[0].path
+    old = backup_folder.full_backups()[0].path
     with monkeypatch.context() as other:
         other.setattr("backup_rig.CLUSTER", b"d" * 16)
         write_backup(backup_folder.folder / "mine.tar", replayed(12), 120)
@@ -109,7 +109,7 @@ def test_a_folder_is_restored_to_the_newest_state_in_it_or_to_a_moment(
 def test_verify_says_how_far_the_log_leads(
     backup_folder: BackupFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    old, new = (full.path for full in backup_folder.fulls())
+    old, new = (full.path for full in backup_folder.full_backups())
     reaches = {
         "at": str(backup_folder.folder),
         "to_index": 90,
@@ -125,7 +125,7 @@ def test_verify_notices_a_missing_end(
     backup_folder: BackupFolder, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The backup is good all the same; whoever asks for the log, too, is told by the exit code."""
-    old = backup_folder.fulls()[0].path
+    old = backup_folder.full_backups()[0].path
     lose_the_end(backup_folder)
     assert main(["verify", str(old)]) == 0
     told = capsys.readouterr()

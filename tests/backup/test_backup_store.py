@@ -20,7 +20,7 @@ from cluster.backup.__main__ import main
 from cluster.backup.atomic_files import part_name, replace_file
 from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder
 from cluster.backup.log_archive import KeptLog, read_entries
-from cluster.backup.object_store import Copies, Store, fetched, fetched_log
+from cluster.backup.object_store import Copies, Store, fetched_log, local_copy
 
 ADDRESS = "memory://bucket/c1"
 
@@ -101,7 +101,7 @@ def test_old_ones_leave_the_store_and_the_folder_with_the_log_that_only_they_nee
     copies.send(backup_folder.folder)
     copies.prune(backup_folder.folder, 2, leads=False)
     assert len(store.sizes()) == 6
-    assert [one.index for one in backup_folder.fulls()] == [20, 30]
+    assert [one.index for one in backup_folder.full_backups()] == [20, 30]
     copies.prune(backup_folder.folder, 2, leads=True)
     assert firsts(store.sizes()) == ["19-21", "20-20000.tar", "29-31", "30-30000.tar"]
     copies.send(backup_folder.folder)
@@ -292,7 +292,7 @@ def test_what_is_fetched_is_what_was_sent(store: Store, tmp_path: Path) -> None:
     (name,) = [name for name in store.sizes() if name.startswith("full")]
     there = tmp_path / "there"
     there.mkdir()
-    assert fetched(f"{ADDRESS}/{name}", there).read_bytes() == b"whole 5"
+    assert local_copy(f"{ADDRESS}/{name}", there).read_bytes() == b"whole 5"
     (path,) = fetched_log(ADDRESS, there, 5).glob("*.kept")
     assert [index for index, _, _ in read_entries(path)] == [6, 7]
 
@@ -303,7 +303,7 @@ def test_what_cannot_be_reached_is_said_in_one_line(
     with pytest.raises(BackupError, match="nosuch"):
         Store("nosuch://bucket")
     with pytest.raises(BackupError, match="cannot be read"):
-        fetched(f"{ADDRESS}/full-1.tar", tmp_path)
+        local_copy(f"{ADDRESS}/full-1.tar", tmp_path)
     assert main(["verify", "nosuch://bucket/full.tar"]) == 1
     assert main(["list", str(tmp_path / "nowhere")]) == 1
     assert capsys.readouterr().err.count("\n") == 2
@@ -332,4 +332,4 @@ def test_the_folder_of_all_clusters_is_listed_too(
         told = json.loads(capsys.readouterr().out)
         assert [one["index"] for one in told] == [10, 20, 5]
         assert told[2]["at"].startswith(place.rstrip("/") + "/c2/full-")
-        assert fetched(told[2]["at"], tmp_path).read_bytes() == b"whole 5"
+        assert local_copy(told[2]["at"], tmp_path).read_bytes() == b"whole 5"

@@ -12,7 +12,7 @@ from backup_rig import CLUSTER, NODE_A, NODE_B, batches, keep, replayed, replaye
 
 from cluster.backup import BackupError
 from cluster.backup.layout_and_retention import BackupFolder
-from cluster.backup.log_archive import KeptLog, Target, kept_files, needed
+from cluster.backup.log_archive import KeptLog, Target, files_after, kept_files
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     encode_batch,
@@ -83,9 +83,9 @@ def test_every_damaged_byte_of_kept_log_is_noticed(tmp_path: Path) -> None:
 def test_only_files_that_lead_beyond_the_backup_are_read(tmp_path: Path) -> None:
     for first, last in ((1, 3), (4, 6), (7, 9)):
         keep(tmp_path, NODE_A, first, last)
-    names = [path.name[:24] for path in needed(kept_files(tmp_path), 60)]
+    names = [path.name[:24] for path in files_after(kept_files(tmp_path), 60)]
     assert names == [f"log-{n:020d}" for n in (40, 70)]
-    assert len(needed(kept_files(tmp_path), 69)) == 1
+    assert len(files_after(kept_files(tmp_path), 69)) == 1
 
 
 def test_the_shelf_keeps_the_newest_and_the_log_that_they_need(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ def test_the_shelf_keeps_the_newest_and_the_log_that_they_need(tmp_path: Path) -
         keep(backup_folder.folder, NODE_A, first, last)
     gone = {path.name[:24] for path in backup_folder.prune(2)}
     assert gone == {f"full-{20:020d}"[:24], f"log-{10:020d}"}
-    assert [full.index for full in backup_folder.fulls()] == [50, 80]
+    assert [full.index for full in backup_folder.full_backups()] == [50, 80]
 
 
 def test_a_restarted_node_never_writes_over_what_it_kept_before(tmp_path: Path) -> None:

@@ -176,7 +176,8 @@ def _is_at_rest(nodes: list[Node]) -> bool:
     """Whether all nodes are at the highest feature level and have applied the whole log."""
     last = max(cast(int, node.raft.consensus.status()["last_index"]) for node in nodes)
     return all(
-        node.raft.feature_level == node.raft.support.willing and node.raft.applied_index == last
+        node.raft.feature_level == node.raft.support.highest_allowed
+        and node.raft.applied_index == last
         for node in nodes
     )
 

@@ -74,7 +74,7 @@ def test_the_newest_goes_first(is_mutant: bool, order: list[int]) -> None:
     state, lane = State(), Lane("default", "send")
     for job_id in (1, 2, 3):
         book(state, submit())
-        job = state.own(job_id)
+        job = state.mutable_job(job_id)
         assert job is not None
         lane.add(job)
     assert [job.id for job in lane.take(job.kind.spec.priority, None, 9)] == order

@@ -44,7 +44,7 @@ class Bench:
         """The other clocks, as their distances from the true time, so long ago."""
         others = tuple(START_MS + off for off in offs_ms)
         votes = Votes(others, voters, own_votes, self.elapsed_ms - ago_ms)
-        self.guard.consult(self.wall_ms, self.elapsed_ms, votes)
+        self.guard.compare_with_peers(self.wall_ms, self.elapsed_ms, votes)
 
     def kinds(self) -> list[str]:
         kinds = [change.kind for change in self.guard.changes]

@@ -58,7 +58,9 @@ class Machine:
         self.clock.read()
         guard = self.clock.guard
         since_ms = guard.refused_at_ms if guard.is_refusing else 0
-        self.clock.consult(self.peers.votes(self.id, self.ids, self.elapsed_ms, since_ms))
+        self.clock.compare_with_peers(
+            self.peers.votes(self.id, self.ids, self.elapsed_ms, since_ms)
+        )
 
 
 def lie(machine: Machine, rng: Random) -> None:

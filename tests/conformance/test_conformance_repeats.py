@@ -101,7 +101,7 @@ async def test_a_repeated_request_has_its_effect_once(site: Site, route: str) ->
 async def test_a_planted_route_that_ignores_the_key_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Answers, "once", lambda self, services, request, body, handle: handle())
+    monkeypatch.setattr(Answers, "run_once", lambda self, services, request, body, handle: handle())
     assert await repeat_faults(site, "POST /v1/queues/{name}/purge", site.admin)
 
 

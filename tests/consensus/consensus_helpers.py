@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
-from cluster.consensus.pysyncobj_patches import RealTimeAndRandomness, surround
+from cluster.consensus.pysyncobj_patches import RealTimeAndRandomness, set_clock_and_randomness
 
 # Snapshots, segments and tails of a few entries, and snapshots on request only.
 SMALL = {
@@ -133,11 +133,11 @@ class StallFreeClock(RealTimeAndRandomness):
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
         self._beat()
-        before = surround(self)
+        before = set_clock_and_randomness(self)
         try:
             yield
         finally:
-            surround(before)
+            set_clock_and_randomness(before)
             self._timer.cancel()
 
 

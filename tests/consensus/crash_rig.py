@@ -16,7 +16,7 @@ from chaos.sim.disk import Fate, MemoryStorage, PowerCut
 from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
 from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import read_journal, settle
+from cluster.consensus.log.recovery import read_journal, truncate_and_sync
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.members.data_folder_identity import new_identity
 from cluster.consensus.members.member_list import first_members
@@ -71,7 +71,7 @@ class Rig:
         folder.check_content(found, snapshot)
         folder.prepare()
         store.remove_unfinished()
-        settle(storage, folder.journal, found)
+        truncate_and_sync(storage, folder.journal, found)
         if snapshot is not None:
             restore(self.machine, store, snapshot)
         applied = snapshot.index if snapshot is not None else 1
@@ -79,7 +79,7 @@ class Rig:
         self.files = SegmentFiles(
             storage, folder.journal, CLUSTER, found, SEGMENT_BYTES, fsync=True
         )
-        folder.sign(identity, self.files, journal.opening())
+        folder.sign(identity, self.files, journal.segment_preamble())
         self.batches: list[Batch] = []
         journal.attach(self)
         align(journal, snapshot)
@@ -108,16 +108,16 @@ class Rig:
             data = b"\x00" + b"%d/%d " % (index, term) * (size // 4)
             self.journal.add(data, index, term)
             self.log[index] = (data, term)
-        self.journal.kick()
+        self.journal.start_flush()
 
     def vote(self, term: int, whom: str | None) -> None:
         self.journal.setCurrentTerm(term, whom)
-        self.journal.kick()
+        self.journal.start_flush()
 
     def cut_from(self, index: int) -> None:
         self.journal.deleteEntriesFrom(index - self.journal.first_index)
         self.log = {at: entry for at, entry in self.log.items() if at < index}
-        self.journal.kick()
+        self.journal.start_flush()
 
     def flush(self) -> None:
         """Everything written so far, in one group, becomes durable and is promised."""
@@ -159,7 +159,7 @@ class Rig:
         if self.journal.term_at(index) != term:
             self.journal.reset(index, term)
             self.log = {index: (b"", term)}
-        self.journal.kick()
+        self.journal.start_flush()
 
     def _write_snapshot(self, store: SnapshotStore, index: int, term: int) -> SnapshotFile:
         temporary = store.folder / "taking.tmp"

@@ -166,7 +166,7 @@ class NetNode(Consensus):
         self.journal.setCurrentTerm(max([term, *terms]), None)
         for index, at in enumerate(terms, start=2):
             self.journal.add(b"\x00%d:%d" % (index, at), index, at)
-        self.journal.kick()
+        self.journal.start_flush()
         self.disk.finish()
 
     def campaign(self) -> None:

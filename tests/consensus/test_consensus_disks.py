@@ -21,7 +21,7 @@ from cluster.consensus.io_interfaces import RealHost
 from cluster.consensus.log.disk_writer_thread import SegmentFiles
 from cluster.consensus.log.file_system_interface import FILES, make_folders, sync_path
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import Recovered, read_journal, settle
+from cluster.consensus.log.recovery import Recovered, read_journal, truncate_and_sync
 from cluster.consensus.members.member_list import first_members
 from cluster.consensus.network.message_format import (
     HigherTerm,
@@ -57,7 +57,7 @@ def open_journal(
     make_folders(storage, FOLDER)
     sync_path(storage, FOLDER)
     found = read_journal(storage, FOLDER, CLUSTER)
-    settle(storage, FOLDER, found, guards)
+    truncate_and_sync(storage, FOLDER, found, guards)
     journal = Journal(found, 1, guards)
     files = SegmentFiles(storage, FOLDER, CLUSTER, found, segment_bytes, fsync=True)
     disk = NetDisk(files, journal.on_durable)
@@ -72,7 +72,7 @@ def append(
         journal.setCurrentTerm(term, None)
     for _ in range(count):
         journal.add(os.urandom(20), journal.last_index + 1, term)
-        journal.kick()
+        journal.start_flush()
         if sync:
             disk.finish()
         else:
@@ -246,7 +246,7 @@ def test_b7_a_damaged_entry_is_never_read(guarded: bool) -> None:
     journal.setCurrentTerm(1, None)
     for index in range(2, 6):
         journal.add(b"payload %d" % index, index, 1)
-        journal.kick()
+        journal.start_flush()
         disk.finish()
     path = next(path for path in storage.files() if b"payload 3" in storage.read(path))
     storage.flip_bit(path, storage.read(path).index(b"payload 3"), 5)

@@ -158,10 +158,10 @@ def test_aba_a_removed_entrys_write_counts_for_nothing(guarded: bool) -> None:
     journal.attach(Disk())  # type: ignore[arg-type]
     for index in range(2, 6):
         journal.add(b"x", index, 1)
-    journal.kick()
+    journal.start_flush()
     journal.deleteEntriesFrom(1)
     journal.add(b"y", 2, 2)
-    journal.kick()
+    journal.start_flush()
     journal.on_durable(batches[0])
     assert journal.durable_index == (1 if guarded else 5)
     journal.on_durable(batches[1])

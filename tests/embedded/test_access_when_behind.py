@@ -89,7 +89,7 @@ async def restart_without_commit_index(site: Site, node: Node, **settings: Any) 
     """The commit index is written late and never synced, so a crash may lose it."""
     (node.settings.data / "journal" / MARK).unlink(missing_ok=True)
     restarted = await site.run(replace(node.settings, **settings))
-    assert views.opening(restarted.raft.state) is None
+    assert views.access_activation(restarted.raft.state) is None
     return restarted
 
 

@@ -369,7 +369,10 @@ async def test_what_a_peer_has_dropped_counts_as_dropped_here(nodes: Nodes) -> N
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
     await fetch(source, target)
-    theirs, ours = await source.exchange.standing(), await target.exchange.standing()
+    theirs, ours = (
+        await source.exchange.progress_and_gaps(),
+        await target.exchange.progress_and_gaps(),
+    )
     assert ours.pruned_ms == theirs.pruned_ms > 0
 
 

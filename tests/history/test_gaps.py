@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from cluster.history.sqlite_store import WriteProgress
 from cluster.history.transfer.gap_tracker import MissingHistory
-from cluster.history.transfer.gaps import Gap, LogPlace, between, merged, subtract, within, without
+from cluster.history.transfer.gaps import (
+    Gap,
+    LogPlace,
+    complete_ranges,
+    merged,
+    subtract,
+    subtract_ranges,
+    within,
+)
 
 GAP = Gap(10, 0, 20, 500)
 
@@ -20,16 +28,16 @@ def test_a_piece_shortens_a_gap_closes_it_or_splits_it() -> None:
 
 
 def test_what_is_held_lies_around_the_gaps() -> None:
-    assert list(between(30, [(20, 22), (5, 9)])) == [(1, 4), (10, 19), (23, 30)]
-    assert list(between(30, [(1, 30)])) == []
-    assert list(between(0, [])) == []
+    assert list(complete_ranges(30, [(20, 22), (5, 9)])) == [(1, 4), (10, 19), (23, 30)]
+    assert list(complete_ranges(30, [(1, 30)])) == []
+    assert list(complete_ranges(0, [])) == []
 
 
 def test_stretches_without_others() -> None:
-    assert without([(1, 30)], [(20, 22), (5, 9)]) == [(1, 4), (10, 19), (23, 30)]
-    assert without([(1, 4), (8, 9)], [(3, 8)]) == [(1, 2), (9, 9)]
-    assert without([(5, 6)], [(1, 4), (7, 9)]) == [(5, 6)]
-    assert without([(5, 6)], [(1, 9)]) == without([], [(1, 9)]) == []
+    assert subtract_ranges([(1, 30)], [(20, 22), (5, 9)]) == [(1, 4), (10, 19), (23, 30)]
+    assert subtract_ranges([(1, 4), (8, 9)], [(3, 8)]) == [(1, 2), (9, 9)]
+    assert subtract_ranges([(5, 6)], [(1, 4), (7, 9)]) == [(5, 6)]
+    assert subtract_ranges([(5, 6)], [(1, 9)]) == subtract_ranges([], [(1, 9)]) == []
 
 
 def test_of_a_gap_only_what_the_other_holds_is_asked_for() -> None:
@@ -49,7 +57,7 @@ def test_gaps_that_overlap_become_one() -> None:
 def test_a_snapshot_behind_what_came_by_leaves_no_gap_and_one_beyond_it_does() -> None:
     lacks = MissingHistory(WriteProgress(90, 100, 0, []))
     assert not lacks.skip_to(100, 1)
-    lacks.came(101)
+    lacks.note_received(101)
     assert lacks.skip_to(150, 1_000)
     assert lacks.gaps == lacks.unwritten == [Gap(102, 0, 150, 1_000)]
     assert not lacks.skip_to(150, 1_000)

@@ -264,7 +264,7 @@ def test_a_power_failure_at_any_moment_loses_nothing(tmp_path: Path, store: Stor
         left.with_name(log.name).write_bytes(written[: 32 + frame * (page_bytes + 24)])
         after = Store(left)
         assert listed(after) == expected
-        assert after.standing()[:2] == (STRETCH, STRETCH)
+        assert after.write_progress()[:2] == (STRETCH, STRETCH)
         counts.add(chunks(after))
         after.close()
     assert len(counts) >= 2  # before and after a replacement

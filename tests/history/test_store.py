@@ -183,7 +183,7 @@ def test_a_file_without_a_count_of_syncs_gets_one(path: Path) -> None:
     store = Store(path)
     store.write(ended([job(2, 4)]), 4, durable=True, complete_to=4)
     assert [store.find(1), store.find(2)] == [job(1, 3), job(2, 4)]
-    assert store.standing()[:2] == (4, 4)
+    assert store.write_progress()[:2] == (4, 4)
     store.close()
 
 

@@ -9,7 +9,7 @@ from history_rig import ended, job
 from test_totals import NOW_MS
 
 from cluster.api.access.principals import ANYBODY
-from cluster.api.nodes.finished_job_report import ReportQuery, _notes, _rows, _seen
+from cluster.api.nodes.finished_job_report import ReportQuery, _notes, _rows, _visible_totals
 from cluster.history import FinishedJob, hourly_and_daily_totals
 from cluster.history.chunks.merging import Merger
 from cluster.history.hourly_and_daily_totals import DAY_MS, Key, Total
@@ -68,6 +68,6 @@ def test_all_sums_agree(tmp_path: Path) -> None:
     assert asked("tag", tagged)[0] == sum(len(row.tags) for row in priced)
     own = {"queues": frozenset({"red.*"}), "beginnings": ("red.",), "tenant": "red"}
     red = [row for row in rows if row.queue.startswith("red.")]
-    seen = _seen(tagged, ANYBODY._replace(**own))
+    seen = _visible_totals(tagged, ANYBODY._replace(**own))
     assert asked("tag", seen)[0] == sum(len(row.tags) for row in red if row.paid >= 0)
     assert [len(_notes(by, [*found.values()])) for by in ("task", "tag")] == [2, 3]

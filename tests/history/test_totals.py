@@ -140,7 +140,7 @@ def test_who_asks_has_the_others_counted_sooner(tmp_path: Path, store: Store) ->
     upkeep = Maintenance(tmp_path / "history.sqlite", store, 0, ManualClock(NOW_MS))
     assert upkeep.step() == PRUNE_REST
     assert upkeep.step() == MERGE_REST
-    upkeep.hurry()
+    upkeep.speed_up()
     assert upkeep.step() == HURRIED_REST < MERGE_REST
     upkeep.close()
 

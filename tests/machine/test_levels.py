@@ -122,7 +122,11 @@ def test_members_tell_what_they_support() -> None:
     support = Support(5, 2, held=4, born=5)
     assert Support.read(support.meta()) == support
     assert Support.read({"levels": "5 2 4 5 9"}) == support  # a later release says more
-    assert (support.willing, Support(3).willing, Support(3, held=9).willing) == (4, 3, 3)
+    assert (
+        support.highest_allowed,
+        Support(3).highest_allowed,
+        Support(3, held=9).highest_allowed,
+    ) == (4, 3, 3)
     for meta in ({}, {"levels": ""}, {"levels": "5"}, {"levels": "a b c d"}):
         assert Support.read(meta) is None
 

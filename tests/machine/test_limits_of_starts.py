@@ -121,7 +121,7 @@ def test_without_a_burst_no_period_sees_more_and_nearly_all_of_it_is_used(
     rng, limit = random.Random(count), Limit("queue", "q", rate=rate_of(count, 1_000, 0))
     free_ns, now_ms, starts = 0, 1, []
     while now_ms < 5_000:
-        room = limit.room(0, free_ns, now_ms * MS_NS)
+        room = limit.headroom(0, free_ns, now_ms * MS_NS)
         starts += [now_ms] * room
         free_ns = max(free_ns, now_ms * MS_NS) + room * limit.rate.interval_ns
         now_ms = max(-(-limit.opens_ns(free_ns) // MS_NS), now_ms + 1) + rng.randint(0, late_ms)
@@ -158,8 +158,8 @@ def test_after_a_pause_one_starts_at_a_time() -> None:
 
 def test_what_costs_more_than_may_be_owed_starts_when_nothing_is() -> None:
     limit = Limit("key", "api", "x", 0, Rate(60, 60_000, 2, 1_000 * MS_NS, 2_000 * MS_NS))
-    assert [limit.room(0, 0, 0, cost) for cost in (1, 2, 3, 500)] == [2, 1, 1, 1]
-    assert [limit.room(0, 1, 0, cost) for cost in (1, 2, 3)] == [1, 0, 0]
+    assert [limit.headroom(0, 0, 0, cost) for cost in (1, 2, 3, 500)] == [2, 1, 1, 1]
+    assert [limit.headroom(0, 1, 0, cost) for cost in (1, 2, 3)] == [1, 0, 0]
     assert limit.opens_ns(5_000 * MS_NS, 3) == 5_000 * MS_NS
 
 
@@ -197,7 +197,7 @@ class Starter:
         self.tell()
         tables, now_ns = self.state.tables, self.now_ms * MS_NS
         limit = tables.limits.of_key(self.subject) or tables.limits.find(self.subject)
-        count = limit.room(0, tables.starts.free_ns(self.subject, limit.rate), now_ns)
+        count = limit.headroom(0, tables.starts.free_ns(self.subject, limit.rate), now_ns)
         if count:
             tables.starts.record(self.subject, limit.rate, count, now_ns)
             self.starts += [self.now_ms] * count

@@ -15,7 +15,12 @@ from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants, amount_of, has, meets_requirements
+from cluster.machine.workers.job_requirements import (
+    Wants,
+    amount_of,
+    meets_requirements,
+    offered_amount,
+)
 
 SEEDS = int(os.environ.get("LIMIT_SEEDS", "16"))
 NAMES = {
@@ -38,7 +43,7 @@ def check(state: State, started: list[int]) -> int:
         for name, _ in wants.resources:
             others = [tables.job_keys.wants(each) for each in worker.running]
             taken = sum(dict(each.resources).get(name, 0) for each in others if each is not None)
-            assert taken <= has(worker.spec.labels, name)
+            assert taken <= offered_amount(worker.spec.labels, name)
     return placed
 
 

@@ -49,7 +49,7 @@ def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
     for batches in lives(name):
         state, masks = State(), Masks()
         for batch in batches:
-            masks.meet(batch)
+            masks.learn_tenants(batch)
         for batch in batches[:begin]:
             apply(state, batch)
         shadow = MaskedState(state, masks)
@@ -64,13 +64,13 @@ def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
 
 
 def test_payloads_that_are_alike_are_masked_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    words, made = list[bytes](), Masks._made
+    words, made = list[bytes](), Masks._pseudonym
 
     def counted(masks: Masks, word: bytes, turn: int) -> bytes:
         words.append(word)
         return made(masks, word, turn)
 
-    monkeypatch.setattr(Masks, "_made", counted)
+    monkeypatch.setattr(Masks, "_pseudonym", counted)
     secret, other = b"secretsecretsecret", b"anotherotherother"
     masked = Masks().of([secret] * 1_000 + [other])
     assert words == [secret, other]

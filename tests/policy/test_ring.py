@@ -20,7 +20,7 @@ def ring_of(workers: list[int]) -> Ring:
 
 
 def homes(ring: Ring) -> dict[str, int]:
-    return {key: ring.near(key)[0][1] for key in KEYS}
+    return {key: ring.nearest(key)[0][1] for key in KEYS}
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -53,4 +53,4 @@ def test_nobody_has_many_more_keys_than_others(seed: int) -> None:
 
 def test_the_order_of_arrival_does_not_matter_and_nobody_is_at_home_in_an_empty_ring() -> None:
     assert homes(ring_of([3, 1, 2])) == homes(ring_of([1, 2, 3]))
-    assert Ring().near("c1") == []
+    assert Ring().nearest("c1") == []

@@ -28,8 +28,8 @@ from api_fakes import Api
 from cluster.api import build_app
 from cluster.api.errors import ProblemError
 from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.jobs.lookup_and_listing import answer, find_in_memory
-from cluster.api.workers.stream import Connection
+from cluster.api.jobs.lookup_and_listing import find_in_memory, job_response
+from cluster.api.workers.stream import WorkerConnection
 from cluster.machine.commands import Batch, ReleaseJobs, encode_batch
 from cluster.machine.jobs import lifecycle
 from cluster.node import Node
@@ -125,14 +125,14 @@ class Observer(ABC):
         app.middlewares.insert(0, middleware)
 
     def _observing_streams(self) -> AbstractContextManager[object]:
-        serve = Connection.serve
+        serve = WorkerConnection.serve
 
-        async def serve_observed(connection: Connection) -> None:
+        async def serve_observed(connection: WorkerConnection) -> None:
             self.streams.append(stream := Stream(connection))
             stream.observe(connection._socket, self.lost_frames)
             await serve(connection)
 
-        return patch.object(Connection, "serve", serve_observed)
+        return patch.object(WorkerConnection, "serve", serve_observed)
 
     # -- the leader's state ----------------------------------------------------------------------
 
@@ -151,7 +151,7 @@ class Observer(ABC):
         services = self.leader.services
         view = find_in_memory(services, int(job_id))
         assert view is not None
-        return {**json.loads(msgspec.json.encode(answer(services, view))), "log": view.log}
+        return {**json.loads(msgspec.json.encode(job_response(services, view))), "log": view.log}
 
     def status(self, job_id: int | str) -> str:
         return str(self.job(job_id)["status"])
@@ -232,7 +232,7 @@ class ObservedNode(Observer):
 class Stream:
     """One WebSocket connection of a worker, as the node sees it."""
 
-    connection: Connection
+    connection: WorkerConnection
     frames: list[list[Any]] = field(default_factory=list)  # The frames that the worker has sent.
     is_losing_results: bool = False  # The worker's results never reach the node.
     is_silent: bool = False  # The node's frames never reach the worker.

@@ -192,7 +192,7 @@ def test_a_worker_says_again_and_again_that_it_finds_nobody(
     said = []
     for second in range(86_400):
         now = 1_000.0 + second
-        trouble.met("none of a, b answers" if second % 2 else "a does not lead (503)")
+        trouble.record_failure("none of a, b answers" if second % 2 else "a does not lead (503)")
         if caplog.records:
             said.append((second, caplog.records[-1].levelname))
             caplog.clear()
@@ -201,6 +201,6 @@ def test_a_worker_says_again_and_again_that_it_finds_nobody(
         (150, "WARNING"),
     ]  # fmt: skip
     assert {later - earlier for (earlier, _), (later, _) in pairwise(said[-9:])} == {600}
-    trouble.over()
-    trouble.met("none of a, b answers")
+    trouble.end_outage()
+    trouble.record_failure("none of a, b answers")
     assert [record.levelname for record in caplog.records] == ["INFO"]

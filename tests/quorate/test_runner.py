@@ -304,7 +304,7 @@ async def test_like_jobs_start_as_rows_do(app: Scheduler) -> None:
         return [number, ctx.name, ctx.queue, ctx.attempt, ctx.failures, ctx.max_retries]
 
     slots = Slots(app)
-    slots.outbox.done((4, 1), None, None)  # not acknowledged yet
+    slots.outbox.completed((4, 1), None, None)  # not acknowledged yet
     jobs = HomogeneousJobs(
         "tell", "mail", 0, 9, [1, 2, 2, 4], [1, 3, 3, 1], [b"1", b"2", b"2", b"4"], [0, 2, 2, 0]
     )

@@ -125,7 +125,7 @@ def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes the node encrypt outputs, events and errors as earlier releases did."""
 
     def text(self: Envelopes, text: str) -> str:
-        return text and self._box(TEXT, json.dumps(text)[1:-1].encode()).decode()
+        return text and self._envelope(TEXT, json.dumps(text)[1:-1].encode()).decode()
 
     monkeypatch.setattr(Envelopes, "text", text)
     for module in (

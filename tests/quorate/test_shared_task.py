@@ -20,7 +20,7 @@ from quorate import Scheduler, current
 from quorate.executors import Tools, executors_for
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 from quorate.worker import job_asyncio_tasks
-from quorate.worker.large_output_store import ASKED_BYTES_MIN
+from quorate.worker.large_output_store import SMALL_OUTPUT_BYTES
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 
@@ -111,7 +111,7 @@ async def gives(trial: Trial, number: int) -> list[int]:
 
 
 async def gives_much(trial: Trial, number: int) -> str:
-    return "x" * ASKED_BYTES_MIN
+    return "x" * SMALL_OUTPUT_BYTES
 
 
 async def gives_no_json(trial: Trial, number: int) -> object:

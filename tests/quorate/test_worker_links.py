@@ -35,8 +35,8 @@ def test_frames_of_a_later_release_are_read() -> None:
 
 async def test_results_gather_and_stay_held_until_acknowledged() -> None:
     outbox = ReportQueue()
-    outbox.done((1, 1), b"1", None)
-    outbox.done((2, 1), None, "log")
+    outbox.completed((1, 1), b"1", None)
+    outbox.completed((2, 1), None, "log")
     outbox.failed((3, 2), "ValueError", "bad", True, None)
     outbox.released((4, 1))
     outbox.credit(4)
@@ -61,14 +61,14 @@ async def test_results_gather_and_stay_held_until_acknowledged() -> None:
 async def test_a_node_that_reads_columns_gets_successes_without_rows() -> None:
     outbox = ReportQueue()
     outbox.columns = True
-    outbox.done((1, 1), None, None)
-    outbox.done((2, 3), None, None)
+    outbox.completed((1, 1), None, None)
+    outbox.completed((2, 3), None, None)
     outbox.credit(2)
     assert [unpack(frame) for frame in outbox.frames()] == [
         ["completed", 1, [1, 2], [1, 3], None, None, 2]
     ]
-    outbox.done((3, 1), b"3", None)
-    outbox.done((4, 1), None, "log")
+    outbox.completed((3, 1), b"3", None)
+    outbox.completed((4, 1), None, "log")
     outbox.released((5, 1))
     assert [unpack(frame) for frame in outbox.frames()] == [
         ["completed", 2, [3, 4], [1, 1], [b"3", None], [None, "log"], 0],
@@ -87,12 +87,12 @@ async def test_a_node_that_reads_columns_gets_successes_without_rows() -> None:
 async def test_successes_with_and_without_an_output_share_a_frame() -> None:
     outbox = ReportQueue()
     outbox.columns = True
-    outbox.done((1, 1), None, None)
-    outbox.done((2, 1), b"2", None)
+    outbox.completed((1, 1), None, None)
+    outbox.completed((2, 1), b"2", None)
     assert [unpack(frame) for frame in outbox.frames()] == [
         ["completed", 1, [2, 1], [1, 1], [b"2", None], None, 0]
     ]
-    outbox.done((3, 1), None, None)
+    outbox.completed((3, 1), None, None)
     assert len(outbox.frames()) == 1
     outbox.columns = False  # the next leader is of an older release
     outbox.restart([], 0)
@@ -106,7 +106,7 @@ async def test_successes_with_and_without_an_output_share_a_frame() -> None:
 async def test_large_results_are_spread_over_frames() -> None:
     outbox = ReportQueue()
     for number in range(5):
-        outbox.done((number, 1), b"x" * (FRAME_BYTES_MAX // 2), None)
+        outbox.completed((number, 1), b"x" * (FRAME_BYTES_MAX // 2), None)
     outbox.credit(5)
     sent = [unpack(frame) for frame in outbox.frames()]
     assert [len(frame[2]) for frame in sent] == [1, 1, 1, 1, 1]
@@ -171,7 +171,7 @@ async def test_a_refused_registration_ends_the_worker(
     def refuse(queues: object) -> None:
         raise ProblemError("forbidden", "this key may not serve the queue")
 
-    monkeypatch.setattr("cluster.api.workers.stream.offered", refuse)
+    monkeypatch.setattr("cluster.api.workers.stream.served_queues", refuse)
     with pytest.raises(WorkerRefused, match="this key may not serve the queue"):
         await cluster.start_worker()
 

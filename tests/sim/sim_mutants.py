@@ -105,7 +105,7 @@ def ignore_lost_answers(patch: pytest.MonkeyPatch) -> None:
 
 def promise_the_same_credit_twice(patch: pytest.MonkeyPatch) -> None:
     """The dispatcher gives away what new jobs were to take."""
-    original = ImmediateDispatch.parts
+    original = ImmediateDispatch.assign_groups
 
     def parts(self: ImmediateDispatch, groups: Any) -> Any:
         before = {session: session.credit for session in self._registry.sessions.values()}
@@ -114,12 +114,12 @@ def promise_the_same_credit_twice(patch: pytest.MonkeyPatch) -> None:
             session.credit = credit
         return made
 
-    patch.setattr(ImmediateDispatch, "parts", parts)
+    patch.setattr(ImmediateDispatch, "assign_groups", parts)
 
 
 def assign_new_jobs_twice(patch: pytest.MonkeyPatch) -> None:
     """What the entry has assigned is sent once more, as the next attempt."""
-    original = ImmediateDispatch.settle
+    original = ImmediateDispatch.deliver_assigned
 
     def settle(self: ImmediateDispatch, session: Session, reserved: int, result: Result) -> None:
         original(self, session, reserved, result)
@@ -129,12 +129,12 @@ def assign_new_jobs_twice(patch: pytest.MonkeyPatch) -> None:
                 again = msgspec.structs.replace(row, attempt=row.attempt + 1)
                 session.sink.send_jobs(Assigned([again]))
 
-    patch.setattr(ImmediateDispatch, "settle", settle)
+    patch.setattr(ImmediateDispatch, "deliver_assigned", settle)
 
 
 def push_what_was_cancelled(patch: pytest.MonkeyPatch) -> None:
     """A job that was cancelled between assignment and push is sent all the same."""
-    patch.setattr(Delivery, "_held", lambda self, session, jobs: jobs)
+    patch.setattr(Delivery, "_still_assigned", lambda self, session, jobs: jobs)
 
 
 def keep_missing_assignments(patch: pytest.MonkeyPatch) -> None:

@@ -16,8 +16,10 @@ def test_no_limit_is_exceeded_and_every_job_ends(seed: int) -> None:
 
 
 def test_who_counts_would_notice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cluster.machine.limits.table.Limit.room", lambda *_: COUNT_MAX)
-    monkeypatch.setattr("cluster.machine.limits.table.Limits.lets", lambda *_, **__: True)
+    monkeypatch.setattr("cluster.machine.limits.table.Limit.headroom", lambda *_: COUNT_MAX)
+    monkeypatch.setattr(
+        "cluster.machine.limits.table.Limits.allows_one_more", lambda *_, **__: True
+    )
     report = run_seed(5, 0.5, limits=True)
     noticed = ("run at", "started within", "begins: ")  # in the state, or at the workers
     assert any(text in report.failures[0] for text in noticed)

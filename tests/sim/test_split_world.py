@@ -40,7 +40,9 @@ def erase_everything(history: History, tenants: Any, until_ms: int) -> None:
     history._shown = frozenset(), until_ms
 
 
-def become_with_old_ids(state: Any, cell: Any, effects: Any, become: Any = cells.become) -> None:
+def become_with_old_ids(
+    state: Any, cell: Any, effects: Any, become: Any = cells.become_cell
+) -> None:
     next_job_id = state.next_job_id
     become(state, cell, effects)
     state.next_job_id = next_job_id
@@ -48,7 +50,7 @@ def become_with_old_ids(state: Any, cell: Any, effects: Any, become: Any = cells
 
 MUTANTS = {
     "the old cell keeps the jobs": (tenant_removal, "remove_tenants", remove_nothing, "kept data"),
-    "the new cell reuses ids": (cells, "become", become_with_old_ids, "ended twice"),
+    "the new cell reuses ids": (cells, "become_cell", become_with_old_ids, "ended twice"),
     "the new cell loses the history": (History, "keep_only", erase_everything, "NotFound"),
     "the new nodes are removed too early": (
         split_coordinator.Splitter,

@@ -17,7 +17,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from cluster.api.http.forwarding import once
+from cluster.api.http.forwarding import disable_retry
 
 # Refused before anything reached the log.
 NOT_APPLIED = frozenset({"no_quorum", "not_leader", "overloaded", "not_ready", "disk_full"})
@@ -115,5 +115,5 @@ class Asker:
 async def asker_of(urls: Iterable[str]) -> AsyncIterator[Asker]:
     """For as many requests at a time as its clients like, each sent once."""
     connector = aiohttp.TCPConnector(limit=0)
-    async with aiohttp.ClientSession(connector=connector, middlewares=(once,)) as session:
+    async with aiohttp.ClientSession(connector=connector, middlewares=(disable_retry,)) as session:
         yield Asker(session, [*urls])

@@ -73,7 +73,7 @@ def old_state() -> None:
     """A leader answers from its state without asking whether it still leads."""
 
     async def confirm(proof: LeadershipProof) -> None:
-        proof.give()
+        proof.mark_proven()
 
     LeadershipProof.confirm = confirm  # type: ignore[method-assign]
 

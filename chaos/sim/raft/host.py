@@ -286,5 +286,5 @@ class SimHost:
             self.disk.abandon()
         self.storage.kill()
 
-    def aside(self) -> SimAside:
+    def background_runner(self) -> SimAside:
         return SimAside(self._life.node.pace)

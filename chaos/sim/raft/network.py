@@ -214,7 +214,7 @@ class End:
                 self.down(link)
 
     def _judge(self, link: Link) -> bool:
-        """As `Mesh.judge`: some are told why they are refused."""
+        """As `Mesh.rejection_reason`: some are told why they are refused."""
         other = link.other(self)
         reason = self.reason_to_refuse(other.life.id, other.folder_id, link.lives[other.life.id])
         if reason:

@@ -224,7 +224,7 @@ class Life:
         if self.is_over:
             return
         if self.probe is None:
-            self.probe = Probe.into(self.consensus)
+            self.probe = Probe.of_node(self.consensus)
         self.node.world.moved(self)
         if self.node.clock.spent_s and not self.is_busy:
             self._work_off()

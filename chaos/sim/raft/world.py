@@ -27,7 +27,7 @@ from chaos.sim.raft.repair import Repair
 from chaos.sim.raft.resource_checks import ResourceChecks
 from chaos.sim.raft.scripts import Scripts
 from cluster.consensus.network.message_format import Message
-from cluster.consensus.pysyncobj_patches import surround
+from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
 from quorate.testing.simulation.loop import StuckError
 
 ELECTION_MAX_S = 0.6
@@ -360,13 +360,13 @@ def run_seed(
 
 def live_in(world: World, seconds: float) -> Report:
     loop = world.loop
-    surroundings = surround(SimSurroundings(loop, world.rng))
+    surroundings = set_clock_and_randomness(SimSurroundings(loop, world.rng))
     try:  # the engine itself complains to the root
         return run_simulation(
             world, world.run(seconds), world.report, lambda: _close(world, loop), ("quorate", "")
         )
     finally:
-        surround(surroundings)
+        set_clock_and_randomness(surroundings)
 
 
 def _close(world: World, loop: NodeLoop) -> None:

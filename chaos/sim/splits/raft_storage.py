@@ -37,7 +37,7 @@ from cluster.consensus.log.segments import SegmentFiles
 from cluster.consensus.network.listener import split_address
 from cluster.consensus.network.mesh import Mesh
 from cluster.consensus.network.peer_connection import Link
-from cluster.consensus.pysyncobj_patches import surround
+from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
 from cluster.history import History
 from cluster.history.background_writer import GATHER_SECONDS
 from cluster.history.pruning_and_merging import Maintenance
@@ -73,7 +73,7 @@ def patch_nodes(stack: ExitStack, world: World) -> None:
     replace(stack, Maintenance, "start", lambda self: None)
     replace(stack, hashlib, "scrypt", _scrypt)
     virtual = SimpleNamespace(monotonic=time.monotonic, random=random.random, token=os.urandom)
-    stack.callback(surround, surround(virtual))
+    stack.callback(set_clock_and_randomness, set_clock_and_randomness(virtual))
     _order_sets(stack)
 
 
@@ -90,7 +90,7 @@ def _order_sets(stack: ExitStack) -> None:
         return number
 
     replace(stack, asyncio, "Task", type("Task", (asyncio.Task,), {"__hash__": serial}))
-    for kind in (Link, ResponseHandler, served.FastConnection, dialed.FastConnection):
+    for kind in (Link, ResponseHandler, served.FastConnection, dialed.FastClientConnection):
         replace(stack, kind, "__hash__", serial)
 
 
@@ -157,7 +157,7 @@ class MemoryHost:
         await asyncio.sleep(self.pace.draw(self.pace.call_s))
         return job()
 
-    def aside(self) -> SimAside:
+    def background_runner(self) -> SimAside:
         return SimAside(self.pace)
 
 

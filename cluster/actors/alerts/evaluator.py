@@ -188,7 +188,7 @@ class AlertWatch(Actor):
             new = [alert.subject]
             if is_for_each(alert.subject):
                 reached = (name for name in await rankings.reached(alert) if name not in known)
-                new = [*islice(reached, self._room(alert))]
+                new = [*islice(reached, self._incident_allowance(alert))]
             transitions = []
             for subject in dict.fromkeys((*new, *known)):
                 transitions += self._evaluate(alert, subject, measures)
@@ -220,7 +220,7 @@ class AlertWatch(Actor):
             commands = [escalation_of(state, row, escalation) for row in due.values()]
             await self._proposer.propose_all(commands)
 
-    def _room(self, alert: Alert) -> int:
+    def _incident_allowance(self, alert: Alert) -> int:
         """Return how many more incidents a wildcard alert may open without crowding out other
         alerts or tenants."""
         state = self._raft.state

@@ -99,17 +99,19 @@ def ends(state: State, alert: Alert) -> list[MoveIncident]:
 def acknowledgement(state: State, row: Incident, by: str) -> AcknowledgeIncident:
     """Build the command that acknowledges an incident and reports that to its channels."""
     return AcknowledgeIncident(
-        row.alert, row.id, by, _about(state, row, "acknowledged", row.notified)
+        row.alert, row.id, by, _notification_jobs(state, row, "acknowledged", row.notified)
     )
 
 
 def escalation_of(state: State, row: Incident, escalation: Escalation) -> EscalateIncident:
     """Build the command that escalates an incident."""
-    messages = _about(state, row, "escalated", escalation.notify)
+    messages = _notification_jobs(state, row, "escalated", escalation.notify)
     return EscalateIncident(row.id, escalation.notify, messages)
 
 
-def _about(state: State, row: Incident, event: str, channels: Sequence[str]) -> JobGroup | None:
+def _notification_jobs(
+    state: State, row: Incident, event: str, channels: Sequence[str]
+) -> JobGroup | None:
     """Build one notification job for each of these channels that still exists."""
     about = {"alert": row.alert, "subject": row.subject, "event": event, "text": row.text}
     names = [name for name in channels if name in state.tables.channels.by_name]

@@ -15,7 +15,7 @@ from cluster.actors.alerts.notification_formats import (
     library_key,
     request_of,
 )
-from cluster.actors.daemon_threads import apart
+from cluster.actors.daemon_threads import run_in_daemon_thread
 from cluster.actors.payloads.command_encryption import opened_row
 from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
 from cluster.clock import Clock
@@ -146,7 +146,7 @@ class Sender:
         delivery = Delivery(server, channel.sender, channel.receivers, mail, self._rules, taken)
         try:
             async with asyncio.timeout(self._mail_seconds):
-                await apart(delivery.run)
+                await run_in_daemon_thread(delivery.run)
         except MailNotSent as error:
             raise NotSent(str(error), error.is_final, taken=delivery.taken) from None
         except TimeoutError:

@@ -217,7 +217,9 @@ class Notifier(Actor):
 
     async def _send(self, job: Assignment, letter: _Delivery) -> str:
         try:
-            delivery_result = await self._sender.send(letter.channel, letter.message, _taken(job))
+            delivery_result = await self._sender.send(
+                letter.channel, letter.message, _delivered_recipients(job)
+            )
         except NotSent as error:
             await self._note(letter.channel, str(error))
             raise
@@ -307,7 +309,7 @@ class Notifier(Actor):
         )
 
 
-def _taken(job: Assignment) -> list[str]:
+def _delivered_recipients(job: Assignment) -> list[str]:
     """Return the recipients who already received the email in earlier attempts."""
     if not job.checkpoint:
         return []

@@ -104,9 +104,9 @@ class Measures:
         if not failed:
             return Reading(0, "the last run succeeded")
         runs = "run" if len(failed) == 1 else f"{len(failed)} runs"
-        return Reading(len(failed), f"the last {runs} failed{self._why(failed[0])}")
+        return Reading(len(failed), f"the last {runs} failed{self._describe_failure(failed[0])}")
 
-    def _why(self, job_id: int) -> str:
+    def _describe_failure(self, job_id: int) -> str:
         """Describe a job's failure. The error is left out if the dead letter no longer exists."""
         letter = self._state.tables.dead.get(job_id)
         why = " ".join(letter.error_message.split()) if letter else ""

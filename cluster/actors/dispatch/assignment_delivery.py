@@ -51,18 +51,18 @@ class Delivery:
         A job may have been cancelled since. Jobs that cannot be sent, or were already asked to
         stop, are released.
         """
-        if (runs := id_ranges(jobs)) and self.pass_on(session, runs, reserved):
+        if (runs := id_ranges(jobs)) and self.try_deliver_ranges(session, runs, reserved):
             return
-        held = self._held(session, rows_of(jobs, self._raft.state))
+        held = self._still_assigned(session, rows_of(jobs, self._raft.state))
         if len(held) < len(jobs) and (changed := self._changed(session, jobs)):
-            self._spawn(self._hand_back(session.worker_id, changed))
+            self._spawn(self._release(session.worker_id, changed))
         have_extras = [job.extra for job in held].count(None) < len(held)
         if have_extras and (stopping := [*filter(is_stopping, held)]):
             held = [job for job in held if not is_stopping(job)]
-            self._spawn(self._hand_back(session.worker_id, stopping))
+            self._spawn(self._release(session.worker_id, stopping))
         data_keys = self._proposer.sealer.data_keys
         if data_keys.is_on:
-            held = self._readable(data_keys, session, held)
+            held = self._decryptable(data_keys, session, held)
         if len(held) < reserved:
             session.refund(reserved - len(held))
             self._wake_dispatcher()
@@ -70,14 +70,14 @@ class Delivery:
             return
         if session.sink is None or self._registry.sessions.get(session.worker_id) is not session:
             # The worker reconnected or left between the proposal and the commit.
-            self._spawn(self._hand_back(session.worker_id, held))
+            self._spawn(self._release(session.worker_id, held))
             return
         self.total += len(held)
         tables, opener = self._raft.state.tables, data_keys if data_keys.is_on else None
         work = tables.checkpoints, opener, tables.functions
         session.sink.send_jobs(Assigned(held, *work, have_extras=have_extras))
 
-    def pass_on(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
+    def try_deliver_ranges(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
         """Send jobs that started together without creating rows (the fast path of `deliver`).
         Return False, and send nothing, if the fast path does not apply."""
         jobs, count = self._raft.state.tables.jobs, sum(map(len, runs))
@@ -91,7 +91,7 @@ class Delivery:
         session.sink.send_jobs(AssignedTogether(found))
         return True
 
-    def _readable(
+    def _decryptable(
         self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]
     ) -> Sequence[Job]:
         """Return the jobs whose payloads this node can decrypt. The others are postponed until the
@@ -101,7 +101,7 @@ class Delivery:
             self._spawn(self._postpone(session.worker_id, closed))
         return [job for job in jobs if job not in closed] if closed else jobs
 
-    def _held(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
+    def _still_assigned(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
         """Return those of the jobs that the state shows as running on this worker."""
         table, worker_id = self._raft.state.tables.jobs, session.worker_id
         if len(jobs) > 1 and table.all_run_at(worker_id, jobs):  # The common case.
@@ -134,7 +134,7 @@ class Delivery:
                 return
             await asyncio.sleep(RETRY_S)
 
-    async def _hand_back(self, worker_id: int, jobs: Sequence[Job]) -> None:
+    async def _release(self, worker_id: int, jobs: Sequence[Job]) -> None:
         """Release jobs, and retry while this node leads. After a failover, the worker's
         registration releases them."""
         while jobs and self._raft.is_leader:

@@ -61,7 +61,7 @@ class Assigned:
         columns = [_columns(kind, jobs) for kind, jobs in homogeneous]
         if self._data_keys is not None:
             columns = [
-                replace(each, payloads=[self._opened(text, each.queue) for text in each.payloads])
+                replace(each, payloads=[self._decrypt(text, each.queue) for text in each.payloads])
                 for each in columns
             ]
         return columns, rows
@@ -90,16 +90,16 @@ class Assigned:
     def _row(self, job: Job) -> Assignment:
         row = _row(job, self._checkpoint(job), has_steps=self._has_steps(job))
         if self._data_keys is not None:
-            row = replace(row, payload=self._opened(row.payload, row.queue))
+            row = replace(row, payload=self._decrypt(row.payload, row.queue))
             if row.checkpoint:
-                row = replace(row, checkpoint=self._opened(row.checkpoint, row.queue))
+                row = replace(row, checkpoint=self._decrypt(row.checkpoint, row.queue))
         if job.extra is not None and (logical := job.extra.logical) is not None:
             row = replace(row, payload=logical.filled(row.payload), logical=logical)
         return row
 
-    def _opened(self, text: bytes, queue: str) -> bytes:
+    def _decrypt(self, text: bytes, queue: str) -> bytes:
         assert self._data_keys is not None
-        return self._data_keys.opened(text, self._data_keys.owner_of(queue))
+        return self._data_keys.decrypt(text, self._data_keys.owner_of(queue))
 
 
 class AssignedTogether(Assigned):

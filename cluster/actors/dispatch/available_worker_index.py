@@ -71,7 +71,7 @@ class Group:
         self.free += pool.size
         self.members += pool.members
         if (first := pool.first()) is not None:
-            self.rise(pool, first.credit)
+            self.raise_credit(pool, first.credit)
 
     def remove(self, pool: Pool) -> None:
         del self.pools[pool]
@@ -79,7 +79,7 @@ class Group:
         self.members -= pool.members
         self._known.pop(pool, None)
 
-    def rise(self, pool: Pool, credit: int) -> None:
+    def raise_credit(self, pool: Pool, credit: int) -> None:
         """Record that a worker of this pool now has `credit`."""
         known = self._known.get(pool)
         if known is not None and -known[0] >= credit:
@@ -171,7 +171,7 @@ class PoolIndex:
         """Record that one more worker of the pool has credit, in the amount of `credit`."""
         for group in pool.groups:
             group.free += 1
-            group.rise(pool, credit)
+            group.raise_credit(pool, credit)
         self._freed[pool] = None
 
     def filled(self, pool: Pool) -> None:
@@ -423,7 +423,9 @@ class Capacity:
         """Yield the workers with credit that serve this queue and task."""
         return (each for pool in self._pools_serving((queue, name)) for each in pool.free())
 
-    def near(self, lane: tuple[str, str], value: str, sessions: Iterable[Session]) -> list[int]:
+    def nearest_workers(
+        self, lane: tuple[str, str], value: str, sessions: Iterable[Session]
+    ) -> list[int]:
         """Return the ids of the lane's workers that are nearest to `value` on the hash ring, busy
         or not. `sessions` must hold all sessions."""
         found: list[tuple[int, int]] = []
@@ -433,7 +435,7 @@ class Capacity:
                 for session in sessions:
                     if session.pool is pool:
                         pool.ring.add(session.worker_id)
-            found += pool.ring.near(value)
+            found += pool.ring.nearest(value)
         return list(dict.fromkeys([worker_id for _, worker_id in sorted(found)]))
 
     def first_free(self, lane: tuple[str, str], *, is_preemptible: bool) -> Session | None:
@@ -443,7 +445,7 @@ class Capacity:
         return _most_free(some)[0] if some and not some[0].is_last else None
 
     def most_free(self, lane: tuple[str, str]) -> Session | None:
-        """Return the worker that `takers` would choose for one job of this lane."""
+        """Return the worker that `choose_recipients` would choose for one job of this lane."""
         pools = self._pools_serving(lane) if self.many is None else ()
         if len(pools) == 1:
             return pools[0].first()
@@ -456,19 +458,19 @@ class Capacity:
             return 0
         return self.preemption_costs.overtake_window_ms(lane, priority)
 
-    def takers(
-        self, queue: str, name: str, count: int, jobs_max: int, takers_max: int,
+    def choose_recipients(
+        self, queue: str, name: str, count: int, jobs_max: int, recipients_max: int,
         prefers_preemptible: bool | None = None,
     ) -> list[Recipient]:  # fmt: skip
         """Choose workers for `count` new jobs of this queue and task. Their credit is not
         changed."""
         lane = queue, name
         if prefers_preemptible is None:
-            return self._takers(lane, count, jobs_max, takers_max)
+            return self._takers(lane, count, jobs_max, recipients_max)
         takers: list[Recipient] = []
         for is_preemptible in (prefers_preemptible, not prefers_preemptible):
             left = count - sum(taker.share for taker in takers)
-            some_max = takers_max - len(takers)
+            some_max = recipients_max - len(takers)
             takers += self._takers(lane, left, jobs_max, some_max, is_preemptible)
         return takers
 
@@ -492,14 +494,14 @@ class Capacity:
         return pools, sum([pool.size for pool in pools])
 
     def _takers(
-        self, lane: tuple[str, str], count: int, jobs_max: int, takers_max: int,
+        self, lane: tuple[str, str], count: int, jobs_max: int, recipients_max: int,
         is_preemptible: bool | None = None,
     ) -> list[Recipient]:  # fmt: skip
-        pools, able = self._free_pools(lane, min(count, takers_max), is_preemptible)
+        pools, able = self._free_pools(lane, min(count, recipients_max), is_preemptible)
         takers: list[Recipient] = []
         left: list[tuple[Session, Pool]] = []
         try:
-            while count and able and len(takers) < takers_max:
+            while count and able and len(takers) < recipients_max:
                 session, pool = _most_free(pools)
                 taken = min(-(-count // able), session.credit, jobs_max)
                 takers.append(Recipient(session, taken))

@@ -88,7 +88,7 @@ class Dispatcher(Actor):
         return self.delivery.total
 
     @property
-    def is_settled(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no round is pending, which means that no worker with credit has a job to take."""
         return self._active and not self._mailbox
 
@@ -114,7 +114,7 @@ class Dispatcher(Actor):
             or (is_over and self._is_short)
         )
         if self._active and effects.workers_left:
-            self._quarantine.see(effects.jobs_ready)
+            self._quarantine.note_lost_jobs(effects.jobs_ready)
         if self._active and (is_freed or _any_ready(effects.jobs_ready)):
             self.wake()
 
@@ -124,9 +124,9 @@ class Dispatcher(Actor):
         return self._room.is_short or self._placement.is_short or self._quarantine.is_trying
 
     @property
-    def aside(self) -> frozenset[int]:
+    def quarantined_ids(self) -> frozenset[int]:
         """The ids of ready jobs that wait in quarantine instead of in a queue."""
-        return self._quarantine.aside
+        return self._quarantine.quarantined_ids
 
     async def on_start(self) -> None:
         self._quarantine.forget()
@@ -237,11 +237,11 @@ class Dispatcher(Actor):
             return False
         return True
 
-    def given(self, shares: list[Share], result: Result) -> None:
+    def on_assignment_result(self, shares: list[Share], result: Result) -> None:
         """Handle an assignment's result. With many jobs in flight, spread the work over several
         turns of the event loop."""
         if self._jobs_in_flight <= GIVEN_AT_ONCE and not self._answers:
-            self._give(shares, result)
+            self._deliver_shares(shares, result)
             return
         if not self._answers:
             asyncio.get_running_loop().call_soon(self._give_some)
@@ -252,12 +252,12 @@ class Dispatcher(Actor):
         while self._answers and left > 0:
             shares, result = self._answers[0]
             left -= _jobs_in(shares)
-            self._give(shares, result)
+            self._deliver_shares(shares, result)
             self._answers.popleft()
         if self._answers:
             asyncio.get_running_loop().call_soon(self._give_some)
 
-    def _give(self, shares: list[Share], result: Result) -> None:
+    def _deliver_shares(self, shares: list[Share], result: Result) -> None:
         self._settle(shares)
         if not isinstance(result, Settled):
             self._take_back(shares)
@@ -305,14 +305,14 @@ class Dispatcher(Actor):
         the next start of this actor rebuilds the queues from the state.
         """
         self._lost_track = True
-        if await self.settled(shares[0].session):
+        if await self.commit_barrier(shares[0].session):
             self._settle(shares)
             for session, jobs in shares:
                 rows = rows_of(jobs, self._raft.state)
                 self._ready.give_back([*filter(self._is_live, rows)])
                 self.delivery.deliver(session, jobs, len(jobs))
 
-    async def settled(self, session: Session) -> bool:
+    async def commit_barrier(self, session: Session) -> bool:
         """Commit an empty command as a barrier, so that all earlier proposals are decided. Return
         False if this leadership ended first."""
         epoch = self._raft.epoch
@@ -339,7 +339,7 @@ class _AssignmentCallback:
         self._shares = shares
 
     def on_applied(self, result: Result) -> None:
-        self._dispatcher.given(self._shares, result)
+        self._dispatcher.on_assignment_result(self._shares, result)
 
     def failed(self, error: Exception) -> None:
         self._dispatcher.missed(self._shares, error)

@@ -18,7 +18,7 @@ TAKEN_AT_ONCE = 10_000  # Jobs per pass.
 LIMITED_AT_ONCE = 1_000  # Jobs per pass while limits must be checked for each.
 
 
-class _Pass:
+class _WorkerPass:
     """One pass over the workers with credit. Each worker gets at most one share."""
 
     def __init__(
@@ -59,9 +59,9 @@ class _Pass:
                 wanted = sum([taker.share for taker in takers])
                 jobs = served.take(wanted)
                 if len(jobs) < wanted:  # Some jobs cannot start yet.
-                    shares += _deal(_evenly(takers, len(jobs)), jobs)
+                    shares += _distribute(_reduce_evenly(takers, len(jobs)), jobs)
                     continue
-                shares += _deal(takers, jobs)
+                shares += _distribute(takers, jobs)
                 if len(served) and (following := pool.first()) is not None:
                     heappush(heads, (-following.credit, place))
         finally:
@@ -112,7 +112,7 @@ class _Pass:
         return -(-waits // free)
 
 
-def _deal(takers: list[Recipient], jobs: Sequence[Job]) -> Iterator[Share]:
+def _distribute(takers: list[Recipient], jobs: Sequence[Job]) -> Iterator[Share]:
     """Split `jobs` among the workers in order, and deduct their credit."""
     at = 0
     if len(jobs) < TOGETHER_MIN * len(takers):
@@ -125,7 +125,7 @@ def _deal(takers: list[Recipient], jobs: Sequence[Job]) -> Iterator[Share]:
             yield Share(session, own)
 
 
-def _evenly(takers: list[Recipient], count: int) -> list[Recipient]:
+def _reduce_evenly(takers: list[Recipient], count: int) -> list[Recipient]:
     """Reduce the workers' shares to `count` jobs in total, as evenly as possible."""
     found: list[Recipient] = []
     for place, (session, share) in enumerate(sorted(takers, key=attrgetter("share"))):
@@ -139,11 +139,11 @@ def share_out(
 ) -> list[Share]:
     """Run one pass, and serve the workers with the most credit first. A share has at most
     `jobs_max` jobs. An empty result means that no worker can take any waiting job."""
-    shares = _Pass(capacity, ready, shares_max).shares(jobs_max)
+    shares = _WorkerPass(capacity, ready, shares_max).shares(jobs_max)
     if not shares and capacity.has_last:
-        shares = _Pass(capacity, ready, shares_max, is_last=True).shares(jobs_max)
+        shares = _WorkerPass(capacity, ready, shares_max, is_last=True).shares(jobs_max)
     if shares and capacity.is_mixed:
         capacity.preemption_costs.reload_if_due()
-        dealt = PreemptibleRebalancer(capacity, ready.sticky).deal(shares)
+        dealt = PreemptibleRebalancer(capacity, ready.sticky).rebalance(shares)
         return shares if dealt is None else [Share(*each) for each in dealt.items()]
     return shares

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from cluster.actors.dispatch.available_worker_index import Recipient
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.proposals.proposer import Part, Proposer
+from cluster.actors.proposals.proposer import Proposal, Proposer
 from cluster.actors.services_for_api import OutcomeUnknown
 from cluster.actors.workers.completion_merging import Report
 from cluster.actors.workers.registry import WorkerRegistry, cancelled_since
@@ -28,7 +28,7 @@ from cluster.raft_state import RaftState
 
 LEVEL, RUNS_LEVEL = COMMAND_LEVELS[AssignNew], COMMAND_LEVELS[AssignRun]
 SHARED_LEVEL = COMMAND_LEVELS[AssignSubmitted]
-TAKERS_MAX = 64  # Workers per submission. The dispatcher assigns any remaining jobs.
+RECIPIENTS_MAX = 64  # Workers per submission. The dispatcher assigns any remaining jobs.
 
 
 class ImmediateDispatch:
@@ -52,140 +52,149 @@ class ImmediateDispatch:
         self._registry = registry
         self._ready = ready
         self._dispatcher = dispatcher
-        self._asking: set[asyncio.Task[None]] = set()
-        self.under_way = 0  # Jobs with an assignment in flight, which limits do not count yet.
-        registry.completions.next_parts = self.next_parts
+        self._resolutions: set[asyncio.Task[None]] = set()
+        self.in_flight = 0  # Jobs with an assignment in flight, which limits do not count yet.
+        registry.completions.successor_assignments = self.assign_successors
 
-    def parts(self, groups: Sequence[JobGroup]) -> list[Part]:
+    def assign_groups(self, groups: Sequence[JobGroup]) -> list[Proposal]:
         """Return commands, with callbacks, that assign the jobs of these groups, and deduct the
         workers' credit. The commands must directly follow the submission in the entry."""
-        parts: list[Part] = []
-        if not (self.is_on and self._dispatcher.is_settled) or self._raft.feature_level < LEVEL:
-            return parts
+        proposals: list[Proposal] = []
+        if not (self.is_on and self._dispatcher.is_idle) or self._raft.feature_level < LEVEL:
+            return proposals
         for group in groups:
-            takers = self._takers(group)
-            given = sum(taker.share for taker in takers)
+            recipients = self._choose_workers(group)
+            given = sum(recipient.share for recipient in recipients)
             if isinstance(group, MixedGroup) and given < len(group.payloads):
                 break  # Leave it to the dispatcher, which starts with the most urgent jobs.
-            for taker in takers:
-                taker.session.credit -= taker.share
-                command = AssignNew(taker.session.worker_id, taker.share)
-                parts.append((command, _AssignmentCallback(self, *taker)))
+            for recipient in recipients:
+                recipient.session.credit -= recipient.share
+                command = AssignNew(recipient.session.worker_id, recipient.share)
+                proposals.append((command, _AssignmentCallback(self, *recipient)))
             if given < len(group.payloads) or group.unique_keys is not None:
                 # A further assignment would take this group's leftovers instead of the next group.
                 break
-            if len(parts) >= TAKERS_MAX:
+            if len(proposals) >= RECIPIENTS_MAX:
                 break
-        return parts
+        return proposals
 
     @property
     def shares_assignments(self) -> bool:
-        """Whether every member can read the commands of `parts_of_singles`."""
+        """Whether every member can read the commands of `assign_single_jobs`."""
         return self._raft.feature_level >= SHARED_LEVEL
 
-    def parts_of_singles(self, groups: Sequence[JobGroup]) -> list[Part]:
-        """Do what `parts` does, for consecutive submissions of one job each. A worker gets all of
-        its jobs through one command, and therefore in one frame."""
-        if not (self.is_on and self._dispatcher.is_settled):
+    def assign_single_jobs(self, groups: Sequence[JobGroup]) -> list[Proposal]:
+        """Do what `assign_groups` does, for consecutive submissions of one job each. A worker gets
+        all of its jobs through one command, and therefore in one frame."""
+        if not (self.is_on and self._dispatcher.is_idle):
             return []
         chosen: dict[Session, list[int]] = {}
         reserved = 0
         for position, group in enumerate(groups):
-            if (session := self._taker(group, reserved)) is not None:
+            if (session := self._choose_worker(group, reserved)) is not None:
                 session.credit -= 1
                 reserved += 1
                 chosen.setdefault(session, []).append(position)
-        parts: list[Part] = []
+        proposals: list[Proposal] = []
         for session, positions in chosen.items():
-            own = len(groups) + len(parts)
-            command = AssignSubmitted(session.worker_id, [own - each for each in positions])
-            parts.append((command, _AssignmentCallback(self, session, len(positions))))
-        return parts
+            own_position = len(groups) + len(proposals)
+            distances = [own_position - each for each in positions]
+            command = AssignSubmitted(session.worker_id, distances)
+            proposals.append((command, _AssignmentCallback(self, session, len(positions))))
+        return proposals
 
-    def parts_of_calls(self, groups: Sequence[JobGroup]) -> list[Part]:
-        """Do what `parts` does, for the child jobs that an `AdvanceFunctions` command creates."""
-        parts: list[Part] = []
-        if not (self.is_on and self._dispatcher.is_settled) or self._ready.room is not None:
-            return parts
-        for session, share in (taker for group in groups for taker in self._takers(group)):
+    def assign_child_jobs(self, groups: Sequence[JobGroup]) -> list[Proposal]:
+        """Do what `assign_groups` does, for the child jobs that an `AdvanceFunctions` command
+        creates."""
+        proposals: list[Proposal] = []
+        if not (self.is_on and self._dispatcher.is_idle) or self._ready.room is not None:
+            return proposals
+        for session, share in (
+            recipient for group in groups for recipient in self._choose_workers(group)
+        ):
             session.credit -= share
-            parts.append(
+            proposals.append(
                 (AssignNext(session.worker_id, share), _AssignmentCallback(self, session, share))
             )
-        return parts
+        return proposals
 
-    def parts_of_run(self, schedule_id: str, spec: JobSpec) -> list[Part]:
-        """Do what `parts` does, for the run that the preceding schedule launch creates."""
-        if (
-            not (self.is_on and self._dispatcher.is_settled)
-            or self._raft.feature_level < RUNS_LEVEL
-        ):
+    def assign_scheduled_run(self, schedule_id: str, spec: JobSpec) -> list[Proposal]:
+        """Do what `assign_groups` does, for the run that the preceding schedule launch creates."""
+        if not (self.is_on and self._dispatcher.is_idle) or self._raft.feature_level < RUNS_LEVEL:
             return []
-        takers = self._takers(JobGroup(spec, [b""]))
-        for taker in takers:
-            taker.session.credit -= 1
+        recipients = self._choose_workers(JobGroup(spec, [b""]))
+        for recipient in recipients:
+            recipient.session.credit -= 1
         return [
-            (AssignRun(taker.session.worker_id, schedule_id), _AssignmentCallback(self, *taker))
-            for taker in takers
+            (
+                AssignRun(recipient.session.worker_id, schedule_id),
+                _AssignmentCallback(self, *recipient),
+            )
+            for recipient in recipients
         ]
 
-    def next_parts(self, reports: Sequence[Report]) -> list[Part]:
-        """Do what `parts` does, for jobs that the reported completions may make ready. They go to
-        the worker that ran the preceding job, if it has credit."""
+    def assign_successors(self, reports: Sequence[Report]) -> list[Proposal]:
+        """Do what `assign_groups` does, for jobs that the reported completions may make ready. They
+        go to the worker that ran the preceding job, if it has credit."""
         watched = self._raft.state.tables.watched
-        parts: list[Part] = []
+        proposals: list[Proposal] = []
         if (
             not watched
-            or not (self.is_on and self._dispatcher.is_settled)
+            or not (self.is_on and self._dispatcher.is_idle)
             or self._ready.room is not None
         ):
-            return parts
+            return proposals
         if self._registry.capacity.is_mixed:
-            return parts  # It is not known yet whether these jobs should avoid preemptible workers.
-        for report in reports[:TAKERS_MAX]:
+            # It is not known yet whether these jobs should avoid preemptible workers.
+            return proposals
+        for report in reports[:RECIPIENTS_MAX]:
             session = self._registry.sessions.get(report.worker_id)
-            if session is None or session.is_kept or session.credit <= 0:
+            if session is None or session.is_reserved or session.credit <= 0:
                 continue
             count = min(sum(1 for job_id in report.job_ids if watched.of(job_id)), session.credit)
             if count:
                 session.credit -= count
                 command = AssignNext(session.worker_id, count)
-                parts.append((command, _AssignmentCallback(self, session, count)))
-        return parts
+                proposals.append((command, _AssignmentCallback(self, session, count)))
+        return proposals
 
-    def _taker(self, group: JobGroup, reserved: int) -> Session | None:
+    def _choose_worker(self, group: JobGroup, reserved: int) -> Session | None:
         """Return the worker for a single job. `reserved` jobs have been given a worker already, and
-        are not counted in `under_way` yet."""
+        are not counted in `in_flight` yet."""
         queue, name, capacity = group.spec.queue, group.spec.name, self._registry.capacity
         if group.waits or not self._ready.starts_at_once(
-            queue, name, self.under_way + reserved + 1
+            queue, name, self.in_flight + reserved + 1
         ):
             return None
         if not capacity.is_mixed:
             return capacity.most_free((queue, name))
-        takers = capacity.takers(queue, name, 1, 1, 1, capacity.preemption_costs.prefer_new(group))
-        return takers[0].session if takers else None
+        recipients = capacity.choose_recipients(
+            queue, name, 1, 1, 1, capacity.preemption_costs.prefer_new(group)
+        )
+        return recipients[0].session if recipients else None
 
-    def _takers(self, group: JobGroup) -> list[Recipient]:
+    def _choose_workers(self, group: JobGroup) -> list[Recipient]:
         """Choose workers for the group. Return none if its jobs are not due or not first in
         line."""
         queue, name = group.spec.queue, group.spec.name
         count, capacity = len(group.payloads), self._registry.capacity
-        if group.waits or not self._ready.starts_at_once(queue, name, self.under_way + count):
+        if group.waits or not self._ready.starts_at_once(queue, name, self.in_flight + count):
             return []
         prefers_preemptible = (
             capacity.preemption_costs.prefer_new(group) if capacity.is_mixed else None
         )
-        return capacity.takers(queue, name, count, ASSIGN_JOBS_MAX, TAKERS_MAX, prefers_preemptible)
+        return capacity.choose_recipients(
+            queue, name, count, ASSIGN_JOBS_MAX, RECIPIENTS_MAX, prefers_preemptible
+        )
 
     # -- answers ---------------------------------------------------------------------------------
 
-    def settle(self, session: Session, reserved: int, result: Result) -> None:
+    def deliver_assigned(self, session: Session, reserved: int, result: Result) -> None:
         job_ids = result.job_ids if isinstance(result, AssignedIds) else []
         delivery = self._dispatcher.delivery
         if len(job_ids) >= TOGETHER_MIN:
             run = range(job_ids[0], job_ids[-1] + 1)
-            if [*run] == job_ids and delivery.pass_on(session, [run], reserved):
+            if [*run] == job_ids and delivery.try_deliver_ranges(session, [run], reserved):
                 return
         # Only first attempts are assigned here, so a higher number belongs to a later assignment.
         # The first attempt of a job that came with a backup is not number 1.
@@ -197,12 +206,12 @@ class ImmediateDispatch:
         rows = [row for row in found if row.attempt == state.first_attempt(row.id)]
         delivery.deliver(session, rows, reserved)
 
-    def miss(self, session: Session, reserved: int, error: Exception) -> None:
+    def on_assignment_failed(self, session: Session, reserved: int, error: Exception) -> None:
         """Handle an assignment that was rejected or has an unknown outcome."""
         if isinstance(error, OutcomeUnknown):
             task = asyncio.create_task(self._resolve_unknown(session))
-            self._asking.add(task)
-            task.add_done_callback(self._asking.discard)
+            self._resolutions.add(task)
+            task.add_done_callback(self._resolutions.discard)
         else:
             self._dispatcher.delivery.deliver(session, [], reserved)
 
@@ -212,7 +221,7 @@ class ImmediateDispatch:
         After a barrier commit, the worker is made to reconnect and list its jobs, and all others
         are released. A polling worker lists its jobs in every heartbeat anyway.
         """
-        if not await self._dispatcher.settled(session):
+        if not await self._dispatcher.commit_barrier(session):
             return
         # Use the current session, because the worker may have reconnected before the barrier.
         current = self._registry.sessions.get(session.worker_id)
@@ -229,12 +238,12 @@ class _AssignmentCallback:
         self._immediate = immediate
         self._session = session
         self._reserved = reserved
-        immediate.under_way += reserved
+        immediate.in_flight += reserved
 
     def on_applied(self, result: Result) -> None:
-        self._immediate.under_way -= self._reserved
-        self._immediate.settle(self._session, self._reserved, result)
+        self._immediate.in_flight -= self._reserved
+        self._immediate.deliver_assigned(self._session, self._reserved, result)
 
     def failed(self, error: Exception) -> None:
-        self._immediate.under_way -= self._reserved
-        self._immediate.miss(self._session, self._reserved, error)
+        self._immediate.in_flight -= self._reserved
+        self._immediate.on_assignment_failed(self._session, self._reserved, error)

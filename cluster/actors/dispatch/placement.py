@@ -41,8 +41,8 @@ from cluster.machine.workers.job_requirements import (
     ResourceReservations,
     Wants,
     covers,
-    has,
     meets_requirements,
+    offered_amount,
     preferences_met,
 )
 from cluster.policy.dispatch.hash_ring import RING_SIZE, Ring
@@ -141,7 +141,7 @@ class Placement:
             given = self._serve(lane, among, jobs_max)
             shares += given
             if not given and not self._is_held(lane.key):
-                self._rest(lane)
+                self._park_lane(lane)
         self._kept.keep_one(self._resting)
         self._news.update((each, at) for each, at in self._later.items() if each.credit > 0)
         self._later.clear()
@@ -244,7 +244,7 @@ class Placement:
         if not lanes:
             self._awake.pop(lane.key, None)
 
-    def _rest(self, lane: KeyedLane) -> None:
+    def _park_lane(self, lane: KeyedLane) -> None:
         """Park the lane until a worker that may suit it has capacity."""
         self._sleep(lane)
         wants, head = lane.wants, lane.head()
@@ -323,7 +323,7 @@ class Placement:
         most = len(wants.prefers)
         return score, most if likes is None else 2 * most + 1
 
-    def _able(
+    def _eligible_workers(
         self, lane: KeyedLane, wants: Wants, among: CandidateSessions, most: int
     ) -> list[Session]:
         """Return up to `most` workers that can take a job of the lane now, in the order of
@@ -349,7 +349,7 @@ class Placement:
             row = workers.get(session.worker_id)
             if row is None or not meets_requirements(row.spec.labels, wants):
                 continue
-            if self._room(session, wants) > 0 and self._kept.may_use(
+            if self._jobs_that_fit(session, wants) > 0 and self._kept.may_use(
                 session.worker_id, lane, wants
             ):
                 found.append(session)
@@ -364,11 +364,12 @@ class Placement:
         assert wants is not None
         if lane.queue in self._ready.sticky:
             return self._serve_by_key(
-                lane, wants, self._able(lane, wants, among, COUNT_MAX), jobs_max
+                lane, wants, self._eligible_workers(lane, wants, among, COUNT_MAX), jobs_max
             )
         score_of, _ = self._scoring(lane, wants)
         able = [
-            (score_of(session), session) for session in self._able(lane, wants, among, len(lane))
+            (score_of(session), session)
+            for session in self._eligible_workers(lane, wants, among, len(lane))
         ]
         equals = Counter(score for score, _ in able)
         suitable = {session for _, session in able}
@@ -378,7 +379,7 @@ class Placement:
             # Less preferred workers get jobs only when these are full.
             fair = -(-len(lane) // equals[score])
             equals[score] -= 1
-            most = min(self._room(session, wants), fair)
+            most = min(self._jobs_that_fit(session, wants), fair)
             if jobs := self._take(lane, session, suitable, most, jobs_max):
                 shares.append(Share(session, jobs))
         return shares
@@ -413,7 +414,7 @@ class Placement:
                 break
         session.credit -= len(taken)
         if placed:
-            self._give(session.worker_id, lane.wants, placed)
+            self._reserve_for_jobs(session.worker_id, lane.wants, placed)
         return taken
 
     def _first_plain(self, plain: LaneHeaps, lane: KeyedLane) -> Place | None:
@@ -453,12 +454,12 @@ class Placement:
         suitable = set(able)
         while able and jobs_max and (head := lane.head()) is not None:
             value = sticky_value(self._raft.state, self._ready, lane.queue, head[2])
-            near = ring.near(value) if value is not None else []
+            near = ring.nearest(value) if value is not None else []
             far = {worker_id: distance for distance, worker_id in reversed(near)}
             session = min(
                 able, key=lambda e: (-scores[e], far.get(e.worker_id, RING_SIZE), -e.credit)
             )
-            if session.credit <= 0 or self._room(session, wants) <= 0:
+            if session.credit <= 0 or self._jobs_that_fit(session, wants) <= 0:
                 able.remove(session)
                 continue
             jobs = self._take(lane, session, suitable, 1, jobs_max)
@@ -468,7 +469,7 @@ class Placement:
             given.setdefault(session, []).extend(jobs)
         return [Share(session, jobs) for session, jobs in given.items()]
 
-    def _room(self, session: Session, wants: Wants) -> int:
+    def _jobs_that_fit(self, session: Session, wants: Wants) -> int:
         """Return how many such jobs fit into the worker's free resources."""
         if not wants.resources:
             return COUNT_MAX
@@ -483,10 +484,14 @@ class Placement:
 
     def _left(self, worker_id: int, labels: Mapping[str, str], name: str) -> int:
         """Return the worker's unused amount of a resource."""
-        reserved = self._tables.job_keys.reservations.taken(worker_id, name)
-        return has(labels, name) - reserved - self._in_flight.taken(worker_id, name)
+        reserved = self._tables.job_keys.reservations.reserved_amount(worker_id, name)
+        return (
+            offered_amount(labels, name)
+            - reserved
+            - self._in_flight.reserved_amount(worker_id, name)
+        )
 
-    def _give(self, worker_id: int, wants: Wants, jobs: Sequence[Job]) -> None:
+    def _reserve_for_jobs(self, worker_id: int, wants: Wants, jobs: Sequence[Job]) -> None:
         self._kept.let_go(worker_id)
         self._budget -= CHECKS_FOR_SHARE
         for job in jobs:

@@ -81,7 +81,7 @@ class Quarantine:
         return bool(self._trials)
 
     @property
-    def aside(self) -> frozenset[int]:
+    def quarantined_ids(self) -> frozenset[int]:
         """The ids of ready jobs that wait here instead of in a queue."""
         return frozenset(self._taken)
 
@@ -101,7 +101,7 @@ class Quarantine:
         self._ready.settle([job.id for job in back])
         self._ready.give_back([job for job in back if self._is_ready(job)])
 
-    def see(self, entries: Iterable[JobEntry]) -> None:
+    def note_lost_jobs(self, entries: Iterable[JobEntry]) -> None:
         """Note the jobs of a lost worker, so that suspects are found before they are dispatched. A
         suspect that started late on the next worker could be blamed for another job's crash."""
         self._returned.extend(single_jobs(entries))
@@ -170,7 +170,7 @@ class Quarantine:
         return [
             Share(session, [trial.job])
             for session, trial in list(self._trials.items())
-            if not trial.has_begun and self._begins(session, trial)
+            if not trial.has_begun and self._try_start_trial(session, trial)
         ]
 
     def _drop(self, job: Job) -> None:
@@ -225,7 +225,7 @@ class Quarantine:
         if wants is None or row is None:
             return row is not None
         labels = row.spec.labels
-        has_room = tables.job_keys.reservations.room(session.worker_id, labels, wants) > 0
+        has_room = tables.job_keys.reservations.jobs_that_fit(session.worker_id, labels, wants) > 0
         return has_room and meets_requirements(labels, wants)
 
     def _runs_at(self, session: Session) -> Sequence[int]:
@@ -236,15 +236,15 @@ class Quarantine:
 
     def _keep(self, session: Session, job: Job) -> None:
         self._trials[session] = SuspectReservation(job, self._raft.now_ms)
-        session.is_kept = True
+        session.is_reserved = True
         self._registry.follow_offer(session)
 
     def _release(self, session: Session) -> None:
         del self._trials[session]
-        session.is_kept = False
+        session.is_reserved = False
         self._registry.follow_offer(session)
 
-    def _begins(self, session: Session, trial: SuspectReservation) -> bool:
+    def _try_start_trial(self, session: Session, trial: SuspectReservation) -> bool:
         """Start the trial if no other job on the worker could crash it. Return whether it
         started."""
         state, job, now_ms = self._raft.state, trial.job, self._raft.now_ms

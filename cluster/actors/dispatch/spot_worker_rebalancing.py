@@ -108,15 +108,15 @@ class PreemptibleRebalancer:
         self._full: dict[bool, set[LaneKey]] = {True: set(), False: set()}
         self._moved: dict[int, Session] = {}  # The new worker, by job id.
 
-    def deal(
+    def rebalance(
         self, shares: Sequence[tuple[Session, Sequence[Job]]]
     ) -> dict[Session, list[Job]] | None:
         """Return the rearranged jobs by worker, or None if no job moved."""
-        preemptible, steady = list[_Given](), list[_Given]()
+        preemptible, steady = list[_CostedAssignment](), list[_CostedAssignment]()
         for session, jobs in shares:
             if session.pool is not None:
                 some = preemptible if session.pool.is_preemptible else steady
-                some += self._given(session, jobs)
+                some += self._costed_assignments(session, jobs)
         preemptible.sort(key=attrgetter("cost"), reverse=True)
         steady.sort(key=attrgetter("cost"))
         others = deque(steady)
@@ -138,21 +138,23 @@ class PreemptibleRebalancer:
                 dealt.setdefault(self._moved.get(job.id, session), []).append(job)
         return dealt
 
-    def _given(self, session: Session, jobs: Sequence[Job]) -> Iterator[_Given]:
+    def _costed_assignments(
+        self, session: Session, jobs: Sequence[Job]
+    ) -> Iterator[_CostedAssignment]:
         costs, known = self._capacity.preemption_costs, dict[int, float]()
         any_awaited = costs.any_awaited
         for job in jobs:
             if job.kind.spec.queue in self._sticky:
                 continue
             if job.extra is not None or job.failures or any_awaited:
-                yield _Given(costs.of(job), session, job)
+                yield _CostedAssignment(costs.of(job), session, job)
                 continue
             kind = id(job.kind)  # Jobs with the same spec share this object.
             if kind not in known:
                 known[kind] = costs.of(job)
-            yield _Given(known[kind], session, job)
+            yield _CostedAssignment(known[kind], session, job)
 
-    def _move(self, given: _Given, *, is_preemptible: bool) -> bool:
+    def _move(self, given: _CostedAssignment, *, is_preemptible: bool) -> bool:
         """Move a job to a free slot on a preemptible or stable worker. Return whether there was
         one."""
         lane = given.job.kind.lane
@@ -168,7 +170,7 @@ class PreemptibleRebalancer:
         self._moved[given.job.id] = session
         return True
 
-    def _swap(self, given: _Given, others: deque[_Given]) -> None:
+    def _swap(self, given: _CostedAssignment, others: deque[_CostedAssignment]) -> None:
         """Swap the job with the one in `others` that has the lowest stake, if both workers can run
         both."""
         for place, other in enumerate(islice(others, CHANGES_TRIED)):
@@ -181,7 +183,7 @@ class PreemptibleRebalancer:
                 return
 
 
-class _Given(NamedTuple):
+class _CostedAssignment(NamedTuple):
     cost: float
     session: Session
     job: Job

@@ -47,13 +47,13 @@ class Affinity:
         """Forget which jobs were overtaken."""
         self._passed.clear()
 
-    def _near(self, lane: LaneKey, job_id: int) -> PreferredSessions:
+    def _preferred_workers(self, lane: LaneKey, job_id: int) -> PreferredSessions:
         """Return the job's workers in order of preference, or an empty list if it has no home."""
         value = sticky_value(self._raft.state, self._ready, lane[0], job_id)
         if value is None:
             return []
         sessions = self._registry.sessions
-        found = self._registry.capacity.near(lane, value, sessions.values())
+        found = self._registry.capacity.nearest_workers(lane, value, sessions.values())
         return [sessions[worker_id] for worker_id in found]
 
     def at_home(self, shares: Sequence[Share]) -> list[Share]:
@@ -68,12 +68,12 @@ class Affinity:
                 else:
                     dealt.setdefault(session, []).append(job)
         for lane, given in lanes.items():
-            for session, job in self._deal(lane, given):
+            for session, job in self._reassign_lane(lane, given):
                 dealt.setdefault(session, []).append(job)
                 self._passed.pop(job.id, None)
         return [Share(session, jobs) for session, jobs in dealt.items()]
 
-    def _deal(
+    def _reassign_lane(
         self, lane: LaneKey, given: Sequence[tuple[Session, Job]]
     ) -> Iterator[tuple[Session, Job]]:
         """Reassign one lane's jobs. All workers in `given` serve the lane, so every job finds a
@@ -83,7 +83,7 @@ class Affinity:
             session.credit += 1
         away: list[tuple[PreferredSessions, Job]] = []
         for _, job in given:
-            near = self._near(lane, job.id)
+            near = self._preferred_workers(lane, job.id)
             if near and near[0].credit > 0:
                 near[0].credit -= 1
                 yield near[0], job
@@ -118,7 +118,7 @@ class Affinity:
         waiting: list[Job] = []
         ahead_of = 0  # How many of the jobs in `back` were overtaken.
         for job in self._behind(lane, patient):
-            near = self._near(lane, job.id) if patient else []
+            near = self._preferred_workers(lane, job.id) if patient else []
             if near and near[0].credit > 0 and job.kind.spec.priority == priority:
                 near[0].credit -= 1
                 waiting.append(away.pop(patient.pop())[1])

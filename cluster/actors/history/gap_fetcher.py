@@ -21,7 +21,7 @@ from cluster.actors.actor import Actor
 from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history import History, HistoryError
-from cluster.history.transfer.gaps import LogPlace, between, total_entries, within
+from cluster.history.transfer.gaps import LogPlace, complete_ranges, total_entries, within
 from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 from cluster.raft_state import RaftState
 
@@ -227,12 +227,12 @@ class Fetcher(Actor):
         async with asyncio.timeout(ASK_S):
             held = await self.held_by(peer)
         base_url, messages = api_url(peer.meta), 0
-        for start, last_index in self._wanted(held):
+        for start, last_index in self._fetchable_ranges(held):
             messages += await self._fetch_range(base_url, start, last_index)
         return messages
 
-    def _wanted(self, held: MemberHistory) -> Sequence[TransferPosition]:
-        stretches = list(between(held.complete_to, held.gaps))
+    def _fetchable_ranges(self, held: MemberHistory) -> Sequence[TransferPosition]:
+        stretches = list(complete_ranges(held.complete_to, held.gaps))
         return [where for gap in self._history.lacks for where in within(gap, stretches)]
 
     async def _fetch_range(self, base_url: str, start: LogPlace, last_index: int) -> int:

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from cluster.actors.history.gap_fetcher import Fetcher, MemberHistory, PeerRequestError
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
-from cluster.history.transfer.fsynced_history_range import holding
-from cluster.history.transfer.gaps import between, without
+from cluster.history.transfer.fsynced_history_range import durable_range
+from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from cluster.raft_state import RaftState
 
 ASK_S = 1.0
@@ -60,27 +60,27 @@ class RemovalCheck:
             return None  # Not a member.
         if leaving is not None and leaving.standing == "joining":
             return None  # A joining node has not fetched any history yet.
-        own = await self._own(index)
+        own = await self._local_history(index)
         left: IndexRanges = [(1, index)]
         if leaving is not None:
-            left = without(left, _has(own))
+            left = subtract_ranges(left, _has(own))
         if left:
             for held in await asyncio.gather(*map(self._ask, peers.values())):
-                left = without(left, _has(held) if held is not None else ())
+                left = subtract_ranges(left, _has(held) if held is not None else ())
         if not left:
             return None
         theirs = own if leaving is None else await self._ask(leaving)
         answers = theirs is not None
         if theirs is not None:
-            lacks = without([(1, index)], _has(theirs))
+            lacks = subtract_ranges([(1, index)], _has(theirs))
         else:
             lacks = self._fetcher.known_to_lack(member_id)
-        left = without(left, lacks)
+        left = subtract_ranges(left, lacks)
         return HistoryAtRisk(left, answers) if left else None
 
-    async def _own(self, index: int) -> MemberHistory:
+    async def _local_history(self, index: int) -> MemberHistory:
         try:
-            held = await holding(self._history, index)
+            held = await durable_range(self._history, index)
         except HistoryError:
             return MemberHistory(self._fetcher.cluster_id, 0, [])
         return MemberHistory(
@@ -96,4 +96,4 @@ class RemovalCheck:
 
 
 def _has(held: MemberHistory) -> IndexRanges:
-    return list(between(held.complete_to, held.gaps))
+    return list(complete_ranges(held.complete_to, held.gaps))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from cluster.actors.daemon_threads import apart
+from cluster.actors.daemon_threads import run_in_daemon_thread
 from cluster.backup import BackupError
-from cluster.backup.known_destinations_file import Places, noted, require_place
+from cluster.backup.known_destinations_file import Destinations, read_destinations, require_place
 from cluster.backup.writable_check import require_folder
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE
 from cluster.settings import Settings
@@ -25,15 +25,15 @@ async def require_places(settings: Settings) -> None:
     problems.
     """
     folder, store = settings.backup_folder, settings.backup_store
-    before = noted(settings.data)
+    before = read_destinations(settings.data)
     is_first = before is None and not (settings.data / IDENTITY_FILE).exists()
-    if folder is None or not (is_first or before not in (None, Places.of(folder, store))):
+    if folder is None or not (is_first or before not in (None, Destinations.of(folder, store))):
         return
     from cluster.backup.object_store import reason
 
     try:
         async with asyncio.timeout(ANSWER_S):
-            await apart(lambda: require_folder(folder))
+            await run_in_daemon_thread(lambda: require_folder(folder))
     except TimeoutError:
         raise BackupError(
             f"the backup folder {folder} did not answer within {ANSWER_S:.0f} s: check the mount "
@@ -45,7 +45,7 @@ async def require_places(settings: Settings) -> None:
         return
     try:
         async with asyncio.timeout(ANSWER_S):
-            await apart(lambda: require_place(store))
+            await run_in_daemon_thread(lambda: require_place(store))
     except BackupError as error:
         raise BackupError(f"the setting backup_store cannot be used: {error}") from error
     except Exception as error:  # Each storage library raises its own exceptions.

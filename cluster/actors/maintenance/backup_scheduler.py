@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from cluster.actors.actor import Actor
-from cluster.actors.daemon_threads import apart
+from cluster.actors.daemon_threads import run_in_daemon_thread
 from cluster.backup import BackupError
 from cluster.backup.layout_and_retention import (
     BackupFolder,
@@ -38,7 +38,7 @@ from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus_settings import backup_name
-from cluster.history.transfer.gaps import between, without
+from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 from cluster.settings import Settings, without_credentials
@@ -258,7 +258,7 @@ class BackupScheduler(Actor):
             await self._flush(backup_folder)
         if self._log is not None:
             kept, self._log = self._log, None
-            await apart(kept.close)
+            await run_in_daemon_thread(kept.close)
 
     # -- whose folder it is -----------------------------------------------------------------
 
@@ -282,7 +282,7 @@ class BackupScheduler(Actor):
         self.newest_index = self.newest_ms = self._gap_at = 0
         if kept is not None:
             with contextlib.suppress(OSError):
-                await apart(kept.close)
+                await run_in_daemon_thread(kept.close)
 
     async def _claimed(self, backup_folder: BackupFolder, now_s: float) -> bool:
         try:
@@ -291,14 +291,16 @@ class BackupScheduler(Actor):
             self._has_listed = True
             if self._raft.is_leader and now_s >= self._not_before:
                 self._count_failure(now_s)
-            self._troubles.met(
-                "place", f"neither backups nor the log archive can be written: {self._why(error)}"
+            self._troubles.record(
+                "place",
+                "neither backups nor the log archive can be written: "
+                f"{self._describe_error(error)}",
             )
             return False
-        self._troubles.over("place")
+        self._troubles.resolve("place")
         return is_ours
 
-    def _why(self, error: BackupError | OSError) -> str:
+    def _describe_error(self, error: BackupError | OSError) -> str:
         if isinstance(error, OSError):
             return f"{self._policy.folder}: {describe_with_fix(error)}"
         return str(error)
@@ -307,14 +309,15 @@ class BackupScheduler(Actor):
         claim = self._claims[what]
         is_ours = await claim.verify(place)
         if claim.refusal:
-            self._troubles.met(
+            self._troubles.record(
                 what,
-                f"{place.where} has backups of another cluster with the same id, whose data this "
+                f"{place.location} has backups of another cluster with the same id, whose "
+                "data this "
                 f"cluster does not have: {claim.refusal}. No backups are written or removed there "
                 "until you move those away; see docs/run/backup.md",
             )
         elif is_ours:
-            self._troubles.over(what)
+            self._troubles.resolve(what)
         return is_ours
 
     # -- the log ---------------------------------------------------------------------------------
@@ -329,15 +332,17 @@ class BackupScheduler(Actor):
         try:
             if not self._has_kept:
                 await self._detect_gap(backup_folder, entries[0][0])
-            await apart(partial(self._log.append, entries))
+            await run_in_daemon_thread(partial(self._log.append, entries))
         except OSError as error:
-            self._troubles.met(
-                "log", f"the log cannot be archived for point-in-time restore: {self._why(error)}"
+            self._troubles.record(
+                "log",
+                "the log cannot be archived for point-in-time restore: "
+                f"{self._describe_error(error)}",
             )
             self._entries[:0] = entries
             self._entries_bytes = sum(len(entry) for _, _, entry in self._entries)
             return
-        self._troubles.over("log")
+        self._troubles.resolve("log")
         self._has_kept = True
         self.counts["log_entries_kept"] += len(entries)
 
@@ -347,7 +352,7 @@ class BackupScheduler(Actor):
         If all nodes crashed at once, the snapshot may be ahead of the archive. Digests are compared
         as well as indexes, because not every Raft entry changes the state.
         """
-        index, digest = await apart(partial(last_kept, backup_folder.folder))
+        index, digest = await run_in_daemon_thread(partial(last_kept, backup_folder.folder))
         if 0 < index < first - 1 and digest != self._digest_before:
             self._gap_at = first - 1
 
@@ -368,15 +373,15 @@ class BackupScheduler(Actor):
             if newest[1]:
                 self.newest_index, self.newest_ms = newest
             if await self._is_enough(backup_folder, *newest):  # another node may have written it
-                self._troubles.over("backup")
+                self._troubles.resolve("backup")
                 return False
             if not leads or self._is_superseded(backup_folder):
                 return False
             await self._run_while_archiving(backup_folder, self._back_up(backup_folder))
         except (BackupError, OSError) as error:
             self._count_failure(now_s)
-            self._troubles.met(
-                "backup", f"the full backup could not be written: {self._why(error)}"
+            self._troubles.record(
+                "backup", f"the full backup could not be written: {self._describe_error(error)}"
             )
             return False
         return True
@@ -387,7 +392,10 @@ class BackupScheduler(Actor):
         A backup dated in the future came from a wrong clock. It counts only if no entry was applied
         since.
         """
-        found = [(full.index, full.created_ms) for full in await apart(backup_folder.fulls)]
+        found = [
+            (full.index, full.created_ms)
+            for full in await run_in_daemon_thread(backup_folder.full_backups)
+        ]
         if self._copies is not None:
             found.append(self._copies.newest)
         now_ms, applied = self._clock.now_ms(), self._raft.applied_index
@@ -406,11 +414,11 @@ class BackupScheduler(Actor):
         is_young = age_ms < every_ms
         if index < self._gap_at or not (index and policy.with_history and self._raft.is_leader):
             return is_young and index >= self._gap_at
-        has = await apart(partial(self._held_in, backup_folder, index, created_ms))
-        own = [*between(index, self._source.history.lacking(index))]
+        has = await run_in_daemon_thread(partial(self._held_in, backup_folder, index, created_ms))
+        own = [*complete_ranges(index, self._source.history.missing_ranges(index))]
         if has is None or is_young:
-            return is_young and not (has is not None and without(own, has))
-        return policy.keeps_log and age_ms < 2 * every_ms and bool(without(has, own))
+            return is_young and not (has is not None and subtract_ranges(own, has))
+        return policy.keeps_log and age_ms < 2 * every_ms and bool(subtract_ranges(has, own))
 
     def _held_in(
         self, backup_folder: BackupFolder, index: int, created_ms: int
@@ -450,14 +458,16 @@ class BackupScheduler(Actor):
 
     async def _back_up(self, backup_folder: BackupFolder) -> None:
         now_ms, policy = self._clock.now_ms(), self._policy
-        await apart(backup_folder.prepare)
+        await run_in_daemon_thread(backup_folder.prepare)
         taken = await take(self._source, self._raft.state, now_ms, with_history=policy.with_history)
         index = taken.manifest.index
-        await apart(partial(write_file, taken, backup_folder.path_for(index, now_ms)))
+        await run_in_daemon_thread(
+            partial(write_file, taken, backup_folder.path_for(index, now_ms))
+        )
         self.newest_index, self.newest_ms = index, now_ms
         self.counts["backups_written"] += 1
-        gone = await apart(partial(backup_folder.prune, policy.keep))
-        self._troubles.over("backup")
+        gone = await run_in_daemon_thread(partial(backup_folder.prune, policy.keep))
+        self._troubles.resolve("backup")
         log.info("backup at log index %d written; %d old files removed", index, len(gone))
 
     # -- the second place ------------------------------------------------------------------------
@@ -466,19 +476,21 @@ class BackupScheduler(Actor):
         """Close the current log archive file, and upload the folder's new files to the store."""
         try:
             if self._log is not None:
-                await apart(self._log.close)
+                await run_in_daemon_thread(self._log.close)
             copies = await self._connected(backup_folder)
             if not await self._claim("store", copies.store):
                 return
-            await apart(lambda: copies.send(backup_folder.folder))
+            await run_in_daemon_thread(lambda: copies.send(backup_folder.folder))
             leads, keep = self._raft.is_leader, self._policy.keep
-            await apart(lambda: copies.prune(backup_folder.folder, keep, leads=leads))
-            self._troubles.over("sending")
+            await run_in_daemon_thread(
+                lambda: copies.prune(backup_folder.folder, keep, leads=leads)
+            )
+            self._troubles.resolve("sending")
         except Exception as error:  # Each storage library raises its own exceptions.
             self._is_connected = False
             self.counts["store_failures"] += 1
             store = without_credentials(self._policy.store)
-            self._troubles.met(
+            self._troubles.record(
                 "sending",
                 f"backups cannot be uploaded to {store}: {reason(error)}; check the "
                 "store, its address and the credentials",
@@ -489,14 +501,15 @@ class BackupScheduler(Actor):
         connection."""
         if self._copies is None or not self._is_connected:
             address = f"{self._policy.store.rstrip('/')}/{backup_folder.folder.name}"
-            store = await apart(lambda: Store(address))  # This blocks if the host is down.
+            # This blocks if the host is down.
+            store = await run_in_daemon_thread(lambda: Store(address))
             self._copies = self._copies or Copies(store)
             self._copies.store = store
             self._is_connected = True
         return self._copies
 
 
-class _Found(NamedTuple):
+class _FolderStatus(NamedTuple):
     mark: FolderOwner | None
     reach: int
 
@@ -518,31 +531,31 @@ class Claim:
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
         self._is_ours = False
-        self._refused: _Found | None = None
+        self._refused: _FolderStatus | None = None
         self.refusal = ""
 
     async def verify(self, place: MarkedFolder) -> bool:
         """Return whether the destination is this cluster's. If so, update its owner mark where
         needed. Errors from the destination propagate."""
-        found = await apart(lambda: self._find(place))
+        found = await run_in_daemon_thread(lambda: self._find(place))
         if not await self._decide(found):
             self._is_ours = False
             return False
         self._is_ours, self._refused, self.refusal = True, None, ""
-        own = self._own()
+        own = self._local_owner()
         if own.has_news_for(found.mark):
-            await apart(lambda: place.put_mark(encode_owner(own)))
+            await run_in_daemon_thread(lambda: place.put_mark(encode_owner(own)))
         return True
 
-    def _find(self, place: MarkedFolder) -> _Found:
+    def _find(self, place: MarkedFolder) -> _FolderStatus:
         data = place.mark()
-        mark = decode_owner(data, place.where) if data is not None else None
+        mark = decode_owner(data, place.location) if data is not None else None
         if self._is_ours and mark is not None:
-            return _Found(mark, 0)
-        return _Found(mark, place.reach(exact=mark is None))
+            return _FolderStatus(mark, 0)
+        return _FolderStatus(mark, place.reach(exact=mark is None))
 
-    async def _decide(self, found: _Found) -> bool:
-        if not self._own().folders:
+    async def _decide(self, found: _FolderStatus) -> bool:
+        if not self._local_owner().folders:
             return False  # A new cluster does not know its members' data folders yet.
         if self._refused is not None and found.reach and found.mark == self._refused.mark:
             return False
@@ -557,10 +570,12 @@ class Claim:
             self._refused, self.refusal = found, why_not
         return not why_not
 
-    def _why_not(self, found: _Found) -> str:
-        return ownership_refusal(found.mark, found.reach, self._own(), self._raft.applied_index)
+    def _why_not(self, found: _FolderStatus) -> str:
+        return ownership_refusal(
+            found.mark, found.reach, self._local_owner(), self._raft.applied_index
+        )
 
-    def _own(self) -> FolderOwner:
+    def _local_owner(self) -> FolderOwner:
         epoch, folders = self._raft.folders()
         return FolderOwner(epoch, tuple(sorted(folders)))
 
@@ -582,7 +597,7 @@ class OngoingProblems:
         self._notify = notify
         self._open: dict[str, _Problem] = {}
 
-    def met(self, name: str, why: str) -> None:
+    def record(self, name: str, why: str) -> None:
         """Record that a problem occurred. If its reason has changed, it keeps its start time."""
         before = self._open.get(name)
         if before is None or before.why != why:
@@ -590,7 +605,7 @@ class OngoingProblems:
             self._open[name] = _Problem(since_ms, why)
             self._notify(why)
 
-    def over(self, name: str) -> None:
+    def resolve(self, name: str) -> None:
         self._open.pop(name, None)
 
     def sentences(self) -> list[str]:

@@ -69,6 +69,6 @@ class DivergenceCheck:
         ]
 
     @property
-    def differing(self) -> int:
+    def diverged_count(self) -> int:
         """The number of members whose state differs from this node's."""
         return len(self._differing)

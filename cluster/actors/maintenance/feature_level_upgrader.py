@@ -56,7 +56,7 @@ class LevelSupport(NamedTuple):
                 reasons.append(
                     f"{member.id} supports only feature levels up to {support.highest}: upgrade it"
                 )
-            elif support.willing < to:
+            elif support.highest_allowed < to:
                 reasons.append(
                     f"{member.id} limits the level to {support.held} with its setting "
                     "feature_level_max"
@@ -90,7 +90,7 @@ class Upgrader(Actor):
         self._pending = 0
 
     async def receive(self, message: Any) -> None:
-        if self._raft.feature_level >= self._raft.support.willing:
+        if self._raft.feature_level >= self._raft.support.highest_allowed:
             return  # This release allows no higher level, so stop checking.
         target = self._due()
         if target:

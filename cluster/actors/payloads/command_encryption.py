@@ -18,7 +18,7 @@ from cluster.actors.payloads.encryption_envelopes import (
     MARK,
     DiscardingEnvelopes,
     Envelopes,
-    literal,
+    escape_plaintext,
 )
 from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, tenant_of
 from cluster.encryption_at_rest import TenantKeys
@@ -198,7 +198,9 @@ class Sealer:
         if isinstance(move, Await | Call):
             wait = replace(move.wait, name=_value(envelopes, move.wait.name))
             if isinstance(move, Await):
-                return replace(move, wait=wait, question=self._asked(envelopes, move.question))
+                return replace(
+                    move, wait=wait, question=self._encrypt_question(envelopes, move.question)
+                )
             groups, undo = [*map(self.group, move.groups)], self._callback(move.undo)
             end = move.end and replace(move.end, value=_value(envelopes, bytes(move.end.value)))
             return replace(move, wait=wait, groups=groups, undo=undo, end=end)
@@ -243,7 +245,7 @@ class Sealer:
         queues = [*filter(None, [self._queue(command.job_id)])]
         return replace(command, changes=self._changes(command.changes, queues))
 
-    def _remade(self, command: RemakeJobs) -> RemakeJobs:
+    def _encrypt_redefined(self, command: RemakeJobs) -> RemakeJobs:
         """Encrypt each payload with the key of its job's new queue."""
         envelopes = [self.data_keys.sealing(spec.queue) for spec in command.specs]
         jobs = [
@@ -292,7 +294,11 @@ class Sealer:
     def _step(self, step: StepPlan) -> StepPlan:
         envelopes = self.data_keys.sealing(step.spec.queue)
         if envelopes is None:
-            step = replace(step, texts=tuple(map(literal, step.texts)), items=literal(step.items))
+            step = replace(
+                step,
+                texts=tuple(map(escape_plaintext, step.texts)),
+                items=escape_plaintext(step.items),
+            )
         else:
             items = envelopes.items(step.items) if step.items else b""
             step = replace(step, texts=envelopes.parts(step.texts), items=items)
@@ -310,7 +316,7 @@ class Sealer:
             return None
         envelopes = self.data_keys.sealing(callback.spec.queue)
         opening = callback.opening
-        opening = literal(opening) if envelopes is None else envelopes.opening(opening)
+        opening = escape_plaintext(opening) if envelopes is None else envelopes.opening(opening)
         on_success, on_failure = map(self._callback, (callback.on_success, callback.on_failure))
         return replace(callback, opening=opening, on_success=on_success, on_failure=on_failure)
 
@@ -331,7 +337,9 @@ class Sealer:
                 before = getattr(stored, name, None)
                 self._require_same_tenant(follow_up, before, before.spec.queue if before else was)
 
-    def _asked(self, envelopes: Envelopes | None, asked: Question | None) -> Question | None:
+    def _encrypt_question(
+        self, envelopes: Envelopes | None, asked: Question | None
+    ) -> Question | None:
         if asked is None:
             return None
         asked = replace(asked, text=_text(envelopes, asked.text), note=_text(envelopes, asked.note))
@@ -380,7 +388,7 @@ class Sealer:
         self, job_id: int, envelopes: Envelopes | None, output: bytes | None
     ) -> bytes | None:
         if envelopes is None or output is None:
-            return output and literal(output)
+            return output and escape_plaintext(output)
         output = quoted(output)  # Below level ISOLATION, the machine passes it on unmarked.
         return (
             envelopes.items(output)
@@ -390,7 +398,7 @@ class Sealer:
 
 
 def _value(envelopes: Envelopes | None, text: bytes) -> bytes:
-    return literal(text) if envelopes is None else envelopes.value(text)
+    return escape_plaintext(text) if envelopes is None else envelopes.value(text)
 
 
 def _text(envelopes: Envelopes | None, text: str) -> str:
@@ -406,7 +414,7 @@ def _sealed(envelopes: Envelopes | None, content: Any) -> Any:
         if envelopes is None:
             return content
         return replace(content, value=_decode(envelopes.value(_encode(content.value))))
-    return literal(content) if envelopes is None else envelopes.items(content)
+    return escape_plaintext(content) if envelopes is None else envelopes.items(content)
 
 
 def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
@@ -422,21 +430,21 @@ def opened_row(data_keys: DataKeys, row: Row, tenant: str) -> Row:
             return data_keys.opened_text(value, tenant)
         if isinstance(value, Condition):
             return replace(value, value=_decode(opened(_encode(value.value))))
-        return data_keys.opened(value, tenant)
+        return data_keys.decrypt(value, tenant)
 
     return replace(row, **{name: opened(getattr(row, name)) for name in ROWS_SEALED[type(row)]})
 
 
-class _Placed(Struct):
+class _CallbackQueues(Struct):
     queue: str = "default"
-    on_success: _Placed | None = None
-    on_failure: _Placed | None = None
+    on_success: _CallbackQueues | None = None
+    on_failure: _CallbackQueues | None = None
 
 
 def queues_in(definition: bytes) -> list[str]:
     """Return the queues that the job of a rule or hook names, including those of its follow-up
     jobs."""
-    jobs = [msgspec.json.decode(definition, type=_Placed)]
+    jobs = [msgspec.json.decode(definition, type=_CallbackQueues)]
     for job in jobs:
         jobs += filter(None, (job.on_success, job.on_failure))
     return [job.queue for job in jobs]
@@ -465,7 +473,7 @@ _SEALS: dict[type, Callable[[Sealer, Any], Any]] = {
     c.RetryJobs: Sealer._retry,
     RetryFunctions: Sealer._retry,
     ChangeJob: Sealer._change,
-    RemakeJobs: Sealer._remade,
+    RemakeJobs: Sealer._encrypt_redefined,
     SubmitWorkflow: Sealer._workflow,
     SubmitDatedWorkflow: Sealer._workflow,
     MarkStep: Sealer._mark,

@@ -7,12 +7,11 @@ result is JSON both before and after decryption:
     {"a": OUTPUT}    ["envelope of {\\"a\\": ", OUTPUT, "envelope of }"]
 
 User text may look like an envelope. Such text is either encrypted as it is, or escaped by
-`literal`.
+`escape_plaintext`.
 
 An output or event that the state machine passes to another job must not refer to secrets. The state
-machine marks its envelope by escaping the first colon (`as_data`), and `opened` quotes the
-contents. This also covers envelopes from releases that did not quote before they encrypted.
-"""
+machine marks its envelope by escaping the first colon (`as_data`), and `decrypt_envelopes` quotes
+the contents. This also covers envelopes from releases that did not quote before they encrypted."""
 
 from __future__ import annotations
 
@@ -67,7 +66,7 @@ class Envelopes:
 
     def value(self, text: bytes) -> bytes:
         """Encrypt a whole payload or output. Empty and null values stay unencrypted."""
-        return text if text in (b"", ABSENT, NULL) else b'"%b"' % self._box(VALUE, text)
+        return text if text in (b"", ABSENT, NULL) else b'"%b"' % self._envelope(VALUE, text)
 
     def items(self, text: bytes) -> bytes:
         """Encrypt like `value`, but each item of a list separately, so that a workflow can iterate
@@ -83,28 +82,28 @@ class Envelopes:
             return (self.value(texts[0]),)
         if all(map(_NEEDS_NONE.fullmatch, texts)):
             return tuple(texts)
-        envelopes = [self._box(PART, text) for text in texts]
+        envelopes = [self._envelope(PART, text) for text in texts]
         middle = (b',"%b",' % box for box in envelopes[1:-1])
         return (b'["%b",' % envelopes[0], *middle, b',"%b"]' % envelopes[-1])
 
     def opening(self, text: bytes) -> bytes:
-        return text if text == b"{" else b'{"%b":0,' % self._box(OPENING, text)
+        return text if text == b"{" else b'{"%b":0,' % self._envelope(OPENING, text)
 
     def text(self, text: str) -> str:
         """Encrypt a plain text, such as an error message. The result can be embedded in a longer
         text."""
-        return self._box(TEXT, quoted(_encode(text)[1:-1])).decode() if text else text
+        return self._envelope(TEXT, quoted(_encode(text)[1:-1])).decode() if text else text
 
     def digest(self, text: str) -> str:
         """Return a keyed hash of a text. The synthetic IV of AES-SIV is such a hash."""
         return self._cipher.encrypt(text.encode(), [b"digest", self._tenant])[:NONCE_BYTES].hex()
 
-    def _box(self, kind: bytes, text: bytes) -> bytes:
+    def _envelope(self, kind: bytes, text: bytes) -> bytes:
         nonce = token_bytes(NONCE_BYTES)
         sealed = self._cipher.encrypt(text, [kind, self._tenant, nonce])
         return b"qbox-%b:%b:%b;" % (kind, self._tenant, b64encode(nonce + sealed))
 
-    def plain(self, kind: bytes, box: bytes) -> bytes | None:
+    def decrypt(self, kind: bytes, box: bytes) -> bytes | None:
         """Decrypt an envelope. Return None if its key, kind or tenant does not match."""
         from cryptography.exceptions import InvalidTag
 
@@ -133,12 +132,12 @@ class DiscardingEnvelopes(Envelopes):
         return ""
 
 
-def literal(text: bytes) -> bytes:
+def escape_plaintext(text: bytes) -> bytes:
     """Escape unencrypted JSON, so that nothing in it is mistaken for an envelope."""
     return text.replace(MARK, LITERAL_MARK) if MARK in text else text
 
 
-def opened(text: bytes, find: Find) -> bytes:
+def decrypt_envelopes(text: bytes, find: Find) -> bytes:
     """Decrypt all envelopes in JSON text. Decrypted content is escaped, so this can safely be
     repeated when a response passes through several nodes."""
     if MARK not in text:
@@ -150,7 +149,7 @@ def opened(text: bytes, find: Find) -> bytes:
         if len(box) < BOX_CHARS_MIN:
             continue
         envelopes = find(tenant.decode())
-        plain = envelopes.plain(kind, box) if envelopes is not None and end else None
+        plain = envelopes.decrypt(kind, box) if envelopes is not None and end else None
         before, behind = AROUND[kind] if plain is not None else (0, 0)
         if plain is None:
             plain = GONE if end else CUT
@@ -158,7 +157,7 @@ def opened(text: bytes, find: Find) -> bytes:
             plain, behind = plain.removesuffix(b","), behind - 1  # No field was added.
         elif is_data or kind == TEXT:
             plain = with_placeholders_quoted(quoted(plain))
-        parts += (text[at : found.start() - before], literal(plain))
+        parts += (text[at : found.start() - before], escape_plaintext(plain))
         at = found.end() + behind
     parts.append(text[at:])
     return b"".join(parts)
@@ -168,4 +167,4 @@ def opened_text(text: str, find: Find) -> str:
     """Decrypt all envelopes in a plain text, such as an error message."""
     if "qbox-" not in text:
         return text
-    return _text(opened(_encode(text), find))
+    return _text(decrypt_envelopes(_encode(text), find))

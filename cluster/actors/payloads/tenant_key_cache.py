@@ -9,7 +9,7 @@ from cluster.actors.payloads.encryption_envelopes import (
     KEY_BYTES,
     Envelopes,
     Find,
-    opened,
+    decrypt_envelopes,
     opened_text,
 )
 from cluster.actors.services_for_api import Overloaded
@@ -106,15 +106,15 @@ class DataKeys:
             return True
         return False
 
-    def opened(self, text: bytes, tenant: str = "") -> bytes:
+    def decrypt(self, text: bytes, tenant: str = "") -> bytes:
         """Decrypt this tenant's envelopes in `text`, or all envelopes if `tenant` is empty. Raises
         KeyMissing."""
-        return opened(text, self._finding(tenant))
+        return decrypt_envelopes(text, self._key_finder(tenant))
 
     def opened_text(self, text: str, tenant: str = "") -> str:
-        return opened_text(text, self._finding(tenant))
+        return opened_text(text, self._key_finder(tenant))
 
-    def _finding(self, tenant: str) -> Find:
+    def _key_finder(self, tenant: str) -> Find:
         return self.find if not tenant else lambda name: self.find(name) if name == tenant else None
 
     def _unwrapped(self, row: PayloadKey) -> Envelopes:

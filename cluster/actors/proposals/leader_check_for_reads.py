@@ -49,7 +49,7 @@ class LeadershipProof:
     def _has_committed(self) -> bool:
         return self._proposer.committed_batch > self._entries
 
-    def give(self) -> None:
+    def mark_proven(self) -> None:
         """Mark leadership as proven, because the consensus layer itself carried out the request."""
         self._is_given = True
 

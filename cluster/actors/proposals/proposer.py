@@ -51,7 +51,7 @@ _encode = msgspec.msgpack.Encoder().encode
 T = TypeVar("T")
 
 
-class Caller(Protocol):
+class ResultCallback(Protocol):
     """A callback that receives the outcome of a proposed command exactly once."""
 
     def on_applied(self, result: Result, /) -> None: ...
@@ -60,8 +60,8 @@ class Caller(Protocol):
         OutcomeUnknown it may be."""
 
 
-class FutureCaller(Generic[T]):
-    """A `Caller` that delivers the outcome through a future."""
+class FutureCallback(Generic[T]):
+    """A `ResultCallback` that delivers the outcome through a future."""
 
     __slots__ = ("future",)
 
@@ -79,13 +79,13 @@ class FutureCaller(Generic[T]):
 
 
 # A command and its callback. The callback is None if a later command's result covers this one.
-Part = tuple[Command, Caller | None]
+Proposal = tuple[Command, ResultCallback | None]
 
 
-class LateCommands(Protocol):
+class LazyProposals(Protocol):
     """Commands that are built lazily, when their log entry is built. They are adjacent in it."""
 
-    def parts(self) -> Sequence[Part]: ...
+    def build(self) -> Sequence[Proposal]: ...
     def failed(self, error: Exception, /) -> None:
         """Report that the commands were dropped before they were built."""
 
@@ -93,9 +93,9 @@ class LateCommands(Protocol):
 class QueuedCommands(NamedTuple):
     """A queued group of commands for one log entry. They are encoded as soon as they are final."""
 
-    late: LateCommands | None
-    raws: list[msgspec.Raw]
-    callers: list[Caller | None]
+    lazy: LazyProposals | None
+    encoded: list[msgspec.Raw]
+    callbacks: list[ResultCallback | None]
     size: int
     deadline: float
 
@@ -113,8 +113,8 @@ class Proposer:
         self._queue_bytes = 0
         self._in_flight = 0
         self.in_flight_max = ENTRIES_IN_FLIGHT_MAX
-        self._next_pump: asyncio.Handle | None = None
-        self._last_pump = 0.0
+        self._scheduled_entry: asyncio.Handle | None = None
+        self._last_entry_at = 0.0
         self._tick_wanted = False
         self._delay = CommitDelay()
         self._last_commit = 0.0
@@ -139,54 +139,63 @@ class Proposer:
         """Propose several commands, and return a future for the result of the last. When it
         resolves, the others have been applied or never will be. Raises the same errors as
         `propose`."""
-        self._require_place()
+        self._require_leader_and_capacity()
         if self._raft.feature_level < HIGHEST_LEVEL:
             self._require_level(commands)  # Check before encryption and signing wrap the commands.
         if self.sealer.is_on:
             commands = [*map(self.sealer.command, commands)]
         if SIGNER.get():
             commands = [*map(signed, commands)]
-        caller: FutureCaller[Result] = FutureCaller()
+        callback: FutureCallback[Result] = FutureCallback()
         deadline, last = asyncio.get_running_loop().time() + QUEUE_WAIT_S, commands[-1]
         for command in commands:
-            self._put(_encoded([(command, caller if command is last else None)], deadline))
-        self._added()
-        return caller.future
+            self._enqueue(
+                _encode_proposals([(command, callback if command is last else None)], deadline)
+            )
+        self._on_enqueued()
+        return callback.future
 
-    def propose_together(self, parts: Sequence[Part], *, is_sealed: bool = False) -> None:
+    def propose_together(self, proposals: Sequence[Proposal], *, is_sealed: bool = False) -> None:
         """Propose commands atomically: they are adjacent in one entry, or none is logged. Pass
         `is_sealed` if their payloads are already encrypted. Raises the same errors as `propose`."""
-        self._require_place()
+        self._require_leader_and_capacity()
         if self.sealer.is_on and not is_sealed:
-            parts = [(self.sealer.command(command), caller) for command, caller in parts]
+            proposals = [
+                (self.sealer.command(command), callback) for command, callback in proposals
+            ]
         if self._raft.feature_level < HIGHEST_LEVEL:
-            self._require_level([command for command, _ in parts])
-        self._put(_encoded(parts, asyncio.get_running_loop().time() + QUEUE_WAIT_S))
-        self._added()
+            self._require_level([command for command, _ in proposals])
+        self._enqueue(
+            _encode_proposals(proposals, asyncio.get_running_loop().time() + QUEUE_WAIT_S)
+        )
+        self._on_enqueued()
 
-    def propose_late(self, late: LateCommands) -> None:
+    def propose_lazily(self, lazy: LazyProposals) -> None:
         """Propose like `propose_together`, but build the commands only when their entry is built.
         The caller must encrypt their payloads."""
-        self._require_place()
+        self._require_leader_and_capacity()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
-        self._put(QueuedCommands(late, [], [], 0, deadline))
-        self._added()
+        self._enqueue(QueuedCommands(lazy, [], [], 0, deadline))
+        self._on_enqueued()
 
-    def _put(self, waiting: QueuedCommands) -> None:
+    def _enqueue(self, queued: QueuedCommands) -> None:
         mark = REQUEST_MARK.get()
         if mark is not None and mark.command is not None:
-            first, mark.command = _encoded([(mark.command, None)], waiting.deadline), None
-            if waiting.late is None:
-                raws, callers = first.raws + waiting.raws, first.callers + waiting.callers
-                waiting = QueuedCommands(
-                    None, raws, callers, first.size + waiting.size, waiting.deadline
+            first, mark.command = _encode_proposals([(mark.command, None)], queued.deadline), None
+            if queued.lazy is None:
+                encoded, callbacks = (
+                    first.encoded + queued.encoded,
+                    first.callbacks + queued.callbacks,
+                )
+                queued = QueuedCommands(
+                    None, encoded, callbacks, first.size + queued.size, queued.deadline
                 )
             else:
-                self._put(first)
-        self._queue.append(waiting)
-        self._queue_bytes += waiting.size
+                self._enqueue(first)
+        self._queue.append(queued)
+        self._queue_bytes += queued.size
 
-    def _require_place(self) -> None:
+    def _require_leader_and_capacity(self) -> None:
         if not self._raft.is_leader:
             raise NotLeader(self._raft.leader_http)
         if len(self._queue) >= QUEUE_COMMANDS_MAX or self._queue_bytes >= QUEUE_BYTES_MAX:
@@ -201,22 +210,22 @@ class Proposer:
             if needed > self._raft.feature_level:
                 raise LevelTooLow(type(command).__name__, needed, self._raft.feature_level)
 
-    def _added(self) -> None:
-        self._wake()
+    def _on_enqueued(self) -> None:
+        self._schedule_entry()
         if self._expiry is None and self._in_flight:
             loop = asyncio.get_running_loop()
             self._expiry = loop.call_later(QUEUE_WAIT_S, self._expire)
 
     def count_submission(self) -> None:
         """Count a client's submission that has joined the waiting commands."""
-        if self._delay.arrived() and self._next_pump is not None and not self._in_flight:
-            self._next_pump.cancel()
-            self._next_pump = asyncio.get_running_loop().call_soon(self._pump)
+        if self._delay.arrived() and self._scheduled_entry is not None and not self._in_flight:
+            self._scheduled_entry.cancel()
+            self._scheduled_entry = asyncio.get_running_loop().call_soon(self._propose_entry)
 
     def tick(self) -> None:
         """Propose a batch even if there is no command, to advance the replicated time."""
         self._tick_wanted = True
-        self._wake()
+        self._schedule_entry()
 
     @property
     def queued(self) -> int:
@@ -227,27 +236,29 @@ class Proposer:
         """Whether any command is queued or in flight."""
         return bool(self._queue or self._in_flight)
 
-    def _wake(self) -> None:
+    def _schedule_entry(self) -> None:
         """Schedule the next entry. If an entry is in flight, wait for it for up to
         IN_FLIGHT_WAIT_S."""
-        if self._next_pump is not None or self._in_flight >= self.in_flight_max:
+        if self._scheduled_entry is not None or self._in_flight >= self.in_flight_max:
             return
         loop = asyncio.get_running_loop()
         if self._in_flight:
-            self._next_pump = loop.call_at(self._last_pump + IN_FLIGHT_WAIT_S, self._pump)
+            self._scheduled_entry = loop.call_at(
+                self._last_entry_at + IN_FLIGHT_WAIT_S, self._propose_entry
+            )
         elif self._delay.is_on:
-            self._next_pump = loop.call_at(self._last_commit + DELAY_S, self._pump)
+            self._scheduled_entry = loop.call_at(self._last_commit + DELAY_S, self._propose_entry)
         else:
-            self._next_pump = loop.call_soon(self._pump)
+            self._scheduled_entry = loop.call_soon(self._propose_entry)
 
-    def _pump(self) -> None:
-        self._next_pump = None
+    def _propose_entry(self) -> None:
+        self._scheduled_entry = None
         if not self._raft.is_leader or self._in_flight >= self.in_flight_max:
             return
         if not self._queue and not self._tick_wanted:
             return
         self._tick_wanted = False
-        self._last_pump = now_s = asyncio.get_running_loop().time()
+        self._last_entry_at = now_s = asyncio.get_running_loop().time()
         waited_s = now_s + QUEUE_WAIT_S - self._queue[0].deadline if self._queue else 0.0
         if self.overload.note(waited_s, now_s):
             log.warning(
@@ -256,67 +267,68 @@ class Proposer:
                 waited_s,
                 STAGES[self.overload.stage],
             )
-        raws, callers = self._gather()
+        encoded, callbacks = self._take_queued()
         submissions = self._delay.take()
         self._in_flight += 1
         self.batches_total += 1
         number, epoch = self.batches_total, self._raft.epoch
-        self.commands_total += len(raws)
+        self.commands_total += len(encoded)
 
-        def answered(outcome: ProposalOutcome, results: object) -> None:
+        def on_outcome(outcome: ProposalOutcome, results: object) -> None:
             self._in_flight -= 1
-            if self._next_pump is not None:  # The next entry no longer has to wait for this one.
-                self._next_pump.cancel()
-                self._next_pump = None
-            if outcome is ProposalOutcome.APPLIED and _is_of_leader(results):
+            # The next entry no longer has to wait for this one.
+            if self._scheduled_entry is not None:
+                self._scheduled_entry.cancel()
+                self._scheduled_entry = None
+            if outcome is ProposalOutcome.APPLIED and _is_applied_in_own_epoch(results):
                 self.committed_batch, self.committed_epoch = number, epoch
                 if submissions and not self._in_flight:
                     self._last_commit = asyncio.get_running_loop().time()
                     self._delay.committed(submissions)
-            self._answer_callers(callers, outcome, results)
+            self._deliver_results(callbacks, outcome, results)
             if self._queue or self._tick_wanted:
-                self._wake()
+                self._schedule_entry()
 
-        self._raft.propose_raw(raws, answered)
+        self._raft.propose_raw(encoded, on_outcome)
         if self._queue:
-            self._added()  # Commands that did not fit also need a timeout.
+            self._on_enqueued()  # Commands that did not fit also need a timeout.
 
-    def _gather(self) -> tuple[list[msgspec.Raw], list[Caller | None]]:
-        raws: list[msgspec.Raw] = []
-        callers: list[Caller | None] = []
+    def _take_queued(self) -> tuple[list[msgspec.Raw], list[ResultCallback | None]]:
+        encoded: list[msgspec.Raw] = []
+        callbacks: list[ResultCallback | None] = []
         queue, size = self._queue, 0
         while queue:
-            waiting = queue[0]
-            if waiting.late is not None:
-                waiting = queue[0] = _encoded(waiting.late.parts(), waiting.deadline)
-                self._queue_bytes += waiting.size
-            count = len(raws) + len(waiting.raws)
-            if raws and (count > BATCH_COMMANDS_MAX or size + waiting.size > BATCH_BYTES_TARGET):
+            queued = queue[0]
+            if queued.lazy is not None:
+                queued = queue[0] = _encode_proposals(queued.lazy.build(), queued.deadline)
+                self._queue_bytes += queued.size
+            count = len(encoded) + len(queued.encoded)
+            if encoded and (count > BATCH_COMMANDS_MAX or size + queued.size > BATCH_BYTES_TARGET):
                 break
             queue.popleft()
-            size += waiting.size
-            self._queue_bytes -= waiting.size
-            raws += waiting.raws
-            callers += waiting.callers
-        return raws, callers
+            size += queued.size
+            self._queue_bytes -= queued.size
+            encoded += queued.encoded
+            callbacks += queued.callbacks
+        return encoded, callbacks
 
-    def _answer_callers(
-        self, callers: list[Caller | None], outcome: ProposalOutcome, results: object
+    def _deliver_results(
+        self, callbacks: list[ResultCallback | None], outcome: ProposalOutcome, results: object
     ) -> None:
         if outcome is not ProposalOutcome.APPLIED:
-            _fail(callers, self._error(outcome, results))
+            _fail(callbacks, self._error(outcome, results))
             return
         answers = results if isinstance(results, list) else []
-        if len(answers) != len(callers):
+        if len(answers) != len(callbacks):
             # The entry could not be decoded, or the results do not match it. It changed nothing.
-            answers = [Rejected.UNDECODABLE] * len(callers)
-        for caller, result in zip(callers, answers, strict=True):
-            if caller is None:
+            answers = [Rejected.UNDECODABLE] * len(callbacks)
+        for callback, result in zip(callbacks, answers, strict=True):
+            if callback is None:
                 continue
             if result is Rejected.STALE_EPOCH:
-                caller.failed(NotLeader(self._raft.leader_http))
+                callback.failed(NotLeader(self._raft.leader_http))
             else:
-                caller.on_applied(result)
+                callback.on_applied(result)
 
     def _error(self, outcome: ProposalOutcome, reason: object) -> Exception:
         if outcome is not ProposalOutcome.REFUSED:
@@ -333,10 +345,10 @@ class Proposer:
         self._expiry = None
         loop = asyncio.get_running_loop()
         while self._queue and self._queue[0].deadline <= loop.time():
-            waiting = self._queue.popleft()
-            self._queue_bytes -= waiting.size
+            queued = self._queue.popleft()
+            self._queue_bytes -= queued.size
             _refuse(
-                waiting,
+                queued,
                 Overloaded(
                     "earlier writes are not being committed, so this request was not started"
                 ),
@@ -347,41 +359,41 @@ class Proposer:
     def _on_leadership(self, leads: bool) -> None:
         """Reject all queued commands when leadership ends. They were never proposed."""
         if leads:
-            self._wake()
+            self._schedule_entry()
             return
-        waiting, self._queue, self._queue_bytes = self._queue, deque(), 0
+        queued, self._queue, self._queue_bytes = self._queue, deque(), 0
         error = NotLeader(self._raft.leader_http)
-        for each in waiting:
+        for each in queued:
             _refuse(each, error)
 
 
-def _is_of_leader(results: object) -> bool:
+def _is_applied_in_own_epoch(results: object) -> bool:
     """Return whether the entry was applied in the epoch that proposed it. An entry without commands
     gives no evidence, and returns False."""
     return isinstance(results, list) and bool(results) and results[0] is not Rejected.STALE_EPOCH
 
 
-def _encoded(parts: Sequence[Part], deadline: float) -> QueuedCommands:
-    raws, callers, size = list[msgspec.Raw](), list[Caller | None](), 0
-    for command, caller in parts:
+def _encode_proposals(proposals: Sequence[Proposal], deadline: float) -> QueuedCommands:
+    encoded, callbacks, size = list[msgspec.Raw](), list[ResultCallback | None](), 0
+    for command, callback in proposals:
         raw = _encode(command)
         size += len(raw)
-        raws.append(msgspec.Raw(raw))
-        callers.append(caller)
-    return QueuedCommands(None, raws, callers, size, deadline)
+        encoded.append(msgspec.Raw(raw))
+        callbacks.append(callback)
+    return QueuedCommands(None, encoded, callbacks, size, deadline)
 
 
-def _refuse(waiting: QueuedCommands, error: Exception) -> None:
+def _refuse(queued: QueuedCommands, error: Exception) -> None:
     """Fail queued commands that were never proposed."""
-    if waiting.late is not None:
-        waiting.late.failed(error)
-    _fail(waiting.callers, error)
+    if queued.lazy is not None:
+        queued.lazy.failed(error)
+    _fail(queued.callbacks, error)
 
 
-def _fail(callers: Sequence[Caller | None], error: Exception) -> None:
-    for caller in callers:
-        if caller is not None:
-            caller.failed(error)
+def _fail(callbacks: Sequence[ResultCallback | None], error: Exception) -> None:
+    for callback in callbacks:
+        if callback is not None:
+            callback.failed(error)
 
 
 # -- commit delay ----------------------------------------------------------------------------------
@@ -431,11 +443,11 @@ class CommitDelay:
         taken, self._waiting = self._waiting, 0
         return taken
 
-    def committed(self, answered: int) -> None:
-        """Record that `answered` submissions were committed. Their clients may submit again at
+    def committed(self, on_outcome: int) -> None:
+        """Record that `on_outcome` submissions were committed. Their clients may submit again at
         once."""
-        clients = answered + self._waiting
-        if not answered or not CLIENTS_MIN <= clients <= CLIENTS_MAX:
+        clients = on_outcome + self._waiting
+        if not on_outcome or not CLIENTS_MIN <= clients <= CLIENTS_MAX:
             return
         if self._skip:
             self._skip -= 1

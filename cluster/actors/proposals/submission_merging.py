@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from cluster.actors.proposals.proposer import (
     REQUEST_MARK,
-    FutureCaller,
-    LateCommands,
-    Part,
+    FutureCallback,
+    LazyProposals,
+    Proposal,
     Proposer,
 )
 from cluster.actors.services_for_api import NotLeader, Overloaded
@@ -31,13 +31,13 @@ from cluster.machine.jobs.links.commands import SubmitDated
 if TYPE_CHECKING:
     from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 
-GATHERED_JOBS_MAX = 500
-GATHERED_BYTES_MAX = 256 << 10
+MERGED_JOBS_MAX = 500
+MERGED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
 MERGEABLE_JOBS_MAX = 20
 
 
-def may_gather(group: JobGroup) -> bool:
+def is_mergeable(group: JobGroup) -> bool:
     """Return whether a group may share a command. Groups with unique keys need their own results,
     and large groups gain nothing."""
     is_plain = type(group) is JobGroup and group.unique_keys is None
@@ -58,40 +58,40 @@ class Submissions:
     def __init__(self, proposer: Proposer, immediate: ImmediateDispatch) -> None:
         self._proposer = proposer
         self._immediate = immediate
-        self._open: _OpenCommand | None = None
-        self._singles: _Singles | None = None
+        self._open: _MergedSubmissions | None = None
+        self._singles: _SingleJobSubmissions | None = None
         self.waiting_bytes = 0
 
     def submit(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
         """Submit a group in a shared command. Errors are the same as for `Proposer.propose`."""
-        assert may_gather(group)
+        assert is_mergeable(group)
         if self._proposer.sealer.is_on:
             group = self._proposer.sealer.group(group)
-        gathered = self._open
-        if gathered is None or gathered.is_closed:
-            gathered = _OpenCommand(self)
-            self._enqueue(gathered)
-            self._open = gathered
+        merged = self._open
+        if merged is None or merged.is_closed:
+            merged = _MergedSubmissions(self)
+            self._enqueue(merged)
+            self._open = merged
         self._proposer.count_submission()
-        return gathered.add(group)
+        return merged.add(group)
 
-    def _enqueue(self, late: LateCommands) -> None:
+    def _enqueue(self, lazy: LazyProposals) -> None:
         if self.waiting_bytes >= WAITING_BYTES_MAX:
             raise Overloaded("too many submissions are waiting to be committed")
-        self._proposer.propose_late(late)
+        self._proposer.propose_lazily(lazy)
 
     def _submit_single(self, command: SubmitJobs) -> asyncio.Future[Result]:
         if self._proposer.sealer.is_on:
             command = cast(SubmitJobs, self._proposer.sealer.command(command))
         singles = self._singles
         if singles is None or singles.is_closed:
-            singles = _Singles(self, self._immediate)
+            singles = _SingleJobSubmissions(self, self._immediate)
             self._enqueue(singles)
             self._singles = singles
         self._proposer.count_submission()
         return singles.add(command)
 
-    def submit_alone(
+    def submit_command(
         self,
         command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
         *attachments: KeyCommand | NoteJobs | AdvanceFunctions,
@@ -108,37 +108,37 @@ class Submissions:
         )
         if may_share and type(command) is SubmitJobs and _is_single(command):
             return self._submit_single(command)
-        extra_parts: list[Part] = [(each, None) for each in attachments]
+        attached: list[Proposal] = [(each, None) for each in attachments]
         if any(isinstance(each, KeyCommand) for each in attachments):
-            return self._propose(command, extra_parts)
-        return self._propose(command, [*extra_parts, *self._immediate.parts(command.groups)])
+            return self._propose(command, attached)
+        return self._propose(command, [*attached, *self._immediate.assign_groups(command.groups)])
 
     def submit_calls(
         self, command: AdvanceFunctions, groups: Sequence[JobGroup]
     ) -> asyncio.Future[Result]:
         """Propose the progress of durable functions. `groups` are the child jobs that it
         creates."""
-        return self._propose(command, self._immediate.parts_of_calls(groups))
+        return self._propose(command, self._immediate.assign_child_jobs(groups))
 
-    def _propose(self, command: Command, assignments: list[Part]) -> asyncio.Future[Result]:
+    def _propose(self, command: Command, assignments: list[Proposal]) -> asyncio.Future[Result]:
         if not assignments:
             return self._proposer.propose(command)
-        caller: FutureCaller[Result] = FutureCaller()
+        callback: FutureCallback[Result] = FutureCallback()
         try:
-            self._proposer.propose_together([(command, caller), *assignments])
+            self._proposer.propose_together([(command, callback), *assignments])
         except (NotLeader, Overloaded) as error:
-            for _, taker in assignments:
-                if taker is not None:
-                    taker.failed(error)
+            for _, assignment_callback in assignments:
+                if assignment_callback is not None:
+                    assignment_callback.failed(error)
             raise
-        return caller.future
+        return callback.future
 
-    def assignments(self, groups: list[JobGroup]) -> list[Part]:
+    def assignments(self, groups: list[JobGroup]) -> list[Proposal]:
         """Return the immediate assignments that follow the command that creates these jobs."""
-        return self._immediate.parts(groups)
+        return self._immediate.assign_groups(groups)
 
 
-class _OpenCommand:
+class _MergedSubmissions:
     """A command that still accepts jobs, with the callers that wait for its result."""
 
     __slots__ = ("_bytes", "_groups", "_jobs", "_owner", "_waiting", "is_closed")
@@ -165,15 +165,15 @@ class _OpenCommand:
         else:
             # Copy the list, because other callers' payloads will be appended to it.
             self._groups.append(replace(group, payloads=list(group.payloads)))
-        if self._jobs >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
+        if self._jobs >= MERGED_JOBS_MAX or self._bytes >= MERGED_BYTES_MAX:
             self.is_closed = True
         return future
 
-    # -- what the proposer asks ------------------------------------------------------------------
+    # -- called by the proposer ------------------------------------------------------------------
 
-    def parts(self) -> list[Part]:
+    def build(self) -> list[Proposal]:
         """Close the command and return it with its immediate assignments."""
-        self._leave()
+        self._close()
         return [(SubmitJobs(self._groups), self), *self._owner.assignments(self._groups)]
 
     def on_applied(self, result: Result) -> None:
@@ -191,57 +191,57 @@ class _OpenCommand:
                 future.set_result(result)
 
     def failed(self, error: Exception) -> None:
-        self._leave()
+        self._close()
         for future, _, _ in self._waiting:
             if not future.done():
                 future.set_exception(error)
                 future.exception()  # Mark it as retrieved, in case the caller has stopped waiting.
 
-    def _leave(self) -> None:
+    def _close(self) -> None:
         self.is_closed = True
         self._owner.waiting_bytes -= self._bytes
         self._bytes = 0
 
 
-class _Singles:
+class _SingleJobSubmissions:
     """Submissions of one job each that wait for the same log entry.
 
     Each keeps its own command, because each has its own idempotency key. They share the commands
     that assign their jobs, and the workers are chosen when the entry is built."""
 
-    __slots__ = ("_bytes", "_groups", "_immediate", "_owner", "_parts", "is_closed")
+    __slots__ = ("_bytes", "_groups", "_immediate", "_owner", "_proposals", "is_closed")
 
     def __init__(self, owner: Submissions, immediate: ImmediateDispatch) -> None:
         self._owner = owner
         self._immediate = immediate
-        self._parts: list[Part] = []
+        self._proposals: list[Proposal] = []
         self._groups: list[JobGroup] = []
         self._bytes = 0
         self.is_closed = False
 
     def add(self, command: SubmitJobs) -> asyncio.Future[Result]:
-        caller: FutureCaller[Result] = FutureCaller()
+        callback: FutureCallback[Result] = FutureCallback()
         group = command.groups[0]
-        self._parts.append((command, caller))
+        self._proposals.append((command, callback))
         self._groups.append(group)
         size = len(group.payloads[0])
         self._bytes += size
         self._owner.waiting_bytes += size
-        if len(self._parts) >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
+        if len(self._proposals) >= MERGED_JOBS_MAX or self._bytes >= MERGED_BYTES_MAX:
             self.is_closed = True
-        return caller.future
+        return callback.future
 
-    def parts(self) -> list[Part]:
-        self._leave()
-        return self._parts + self._immediate.parts_of_singles(self._groups)
+    def build(self) -> list[Proposal]:
+        self._close()
+        return self._proposals + self._immediate.assign_single_jobs(self._groups)
 
     def failed(self, error: Exception) -> None:
-        self._leave()
-        for _, caller in self._parts:
-            assert caller is not None
-            caller.failed(error)
+        self._close()
+        for _, callback in self._proposals:
+            assert callback is not None
+            callback.failed(error)
 
-    def _leave(self) -> None:
+    def _close(self) -> None:
         self.is_closed = True
         self._owner.waiting_bytes -= self._bytes
         self._bytes = 0

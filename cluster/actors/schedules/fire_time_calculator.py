@@ -24,7 +24,7 @@ from cluster.policy.timing import (
     next_occurrence,
     walk_in_steps,
 )
-from cluster.policy.timing.catchup import Decision, passed
+from cluster.policy.timing.catchup import Decision, skip_paused_occurrences
 from cluster.raft_state import RaftState
 from cluster.schedule_timing_types import Plan
 
@@ -108,7 +108,7 @@ class Planner:
         """Return the occurrences that a pause skipped since `accounted_ms` (none if that is 0), and
         the next occurrence. Raises NotLeader if the time was set back meanwhile."""
         since_ms = accounted_ms or now_ms
-        work = passed(plan, schedule_id, since_ms, now_ms, self.calendars)
+        work = skip_paused_occurrences(plan, schedule_id, since_ms, now_ms, self.calendars)
         with self._unless_time_set_back():
             return await Slices(self._clock).run(work)
 

@@ -8,7 +8,7 @@ module, because a schedule whose launch fails stays due.
 from __future__ import annotations
 
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
-from cluster.actors.proposals.proposer import Part, Proposer
+from cluster.actors.proposals.proposer import Proposal, Proposer
 from cluster.actors.schedules.scheduler import command_of, decision_of
 from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.clock import Clock
@@ -49,9 +49,9 @@ class PromptLauncher:
             decision = self._decided(row, now_ms)
             if decision is None:
                 continue
-            parts: list[Part] = [(command_of(row, decision, ""), None)]
+            parts: list[Proposal] = [(command_of(row, decision, ""), None)]
             if len(decision.launches) == 1 and not decision.late and self._starts(row):
-                parts += self._immediate.parts_of_run(row.id, row.spec)
+                parts += self._immediate.assign_scheduled_run(row.id, row.spec)
             try:
                 self._proposer.propose_together(parts)
             except (NotLeader, Overloaded) as error:

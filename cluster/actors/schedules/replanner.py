@@ -142,7 +142,7 @@ class Replanner(Actor):
         for schedule_id in self._ids(change):
             await slices.step()
             row = self._row(schedule_id)
-            if row is not None and change.concerns(row.plan):
+            if row is not None and change.affects(row.plan):
                 scanned += 1
                 if not await self._replan(row, change, slices):
                     due.append(schedule_id)

@@ -95,7 +95,7 @@ class PeerClocks:
                 found.append(peer)
         return found
 
-    def asked(self, peer_id: str, elapsed_ms: int) -> None:
+    def note_probe_sent(self, peer_id: str, elapsed_ms: int) -> None:
         self._asked_ms[peer_id] = elapsed_ms
 
     def answered(self, peer_id: str, answer: ClockAnswer, sent_ms: int, got_ms: int) -> None:
@@ -255,7 +255,7 @@ class ClockWatch(Actor):
         guard = self._clock.guard
         since_ms = guard.refused_at_ms if guard.is_refusing else 0
         votes = self.peers.votes(self._raft.node_id, voters, self._clock.elapsed_ms(), since_ms)
-        self._clock.consult(votes)
+        self._clock.compare_with_peers(votes)
         self._log_changes()
         self._watch_replicated_time()
         self._watch_releases()
@@ -269,7 +269,7 @@ class ClockWatch(Actor):
 
     async def _sample(self, peer: PeerStatus) -> None:
         sent_ms = self._clock.elapsed_ms()
-        self.peers.asked(peer.id, sent_ms)
+        self.peers.note_probe_sent(peer.id, sent_ms)
         try:
             async with asyncio.timeout(ASK_S):
                 answer = await self._ask(api_url(peer.meta))
@@ -290,7 +290,7 @@ class ClockWatch(Actor):
         ahead_ms, bound_ms = self.replicated_ahead_ms(), self._clock.guard.bound_ms
         was_ahead, self._is_ahead = self._is_ahead, ahead_ms > bound_ms
         if self._is_ahead and not was_ahead:
-            log.error("%s", _ahead(ahead_ms))
+            log.error("%s", _cluster_ahead_message(ahead_ms))
         elif was_ahead and not self._is_ahead:
             log.warning(
                 "this leader's clock has caught up with the cluster's time, which had run ahead"
@@ -365,7 +365,7 @@ class ClockWatch(Actor):
             "clock_jump_seconds": off_ms / 1000 if self.is_refusing else 0.0,
             "clock_replicated_ahead_seconds": self.replicated_ahead_ms() / 1000,
             "clock_releases_differ": bool(self.differing_releases()),
-            "quorate_members_differing": self.agreement.differing,
+            "quorate_members_differing": self.agreement.diverged_count,
         }
 
     def read(self) -> Reading:
@@ -380,7 +380,7 @@ class ClockWatch(Actor):
         return self._clock.guard.bound_ms
 
     @property
-    def standing(self) -> ClockStatus:
+    def clock_status(self) -> ClockStatus:
         """The status of this node's clock.
 
         * `alone`: there is no other clock to compare with.
@@ -400,7 +400,10 @@ class ClockWatch(Actor):
 
     def is_beyond_doubt(self) -> bool:
         """Return whether the wall clock is steady and agrees with every known member's clock."""
-        if self.standing not in ("majority", "alone") or self._clock.trust() is not Trust.STEADY:
+        if (
+            self.clock_status not in ("majority", "alone")
+            or self._clock.trust() is not Trust.STEADY
+        ):
             return False
         return all(abs(skew_s) * 1000 <= self.bound_ms for skew_s in self.skews_s().values())
 
@@ -441,7 +444,7 @@ class ClockWatch(Actor):
             )
         ahead_ms = self.replicated_ahead_ms()
         if ahead_ms > guard.bound_ms:
-            found.append(_ahead(ahead_ms))
+            found.append(_cluster_ahead_message(ahead_ms))
         if differing := self.differing_releases():
             found.append(self._releases_sentence(differing))
         return found
@@ -451,7 +454,7 @@ def _seconds(ms: int) -> str:
     return f"{ms / 1000:+.1f} s"
 
 
-def _ahead(ahead_ms: int) -> str:
+def _cluster_ahead_message(ahead_ms: int) -> str:
     return (
         f"the cluster's time is {_seconds(ahead_ms)} ahead of this node's: nothing becomes due "
         "until the clock has caught up, or `quorate cluster clock --correct` sets it back"

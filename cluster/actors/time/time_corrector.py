@@ -20,8 +20,8 @@ from cluster.machine.command_results import DONE
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.feature_level_support import REPAIRS
 from cluster.machine.time.correct_one_timestamp import Shift
-from cluster.machine.time.forward_jump_records import across
-from cluster.machine.time.state_timestamp_correction import judge
+from cluster.machine.time.forward_jump_records import jump_spanning
+from cluster.machine.time.state_timestamp_correction import due_time_correction
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.resources.clock")
@@ -79,7 +79,7 @@ class TimeCorrector(Actor):
         state, ahead_ms = self._raft.state, self._clocks.replicated_ahead_ms()
         if ahead_ms <= max(AHEAD_MS_MIN, self._clocks.bound_ms) or state.level < REPAIRS:
             return False
-        leap = across(state.leaps, state.now_ms - ahead_ms)
+        leap = jump_spanning(state.leaps, state.now_ms - ahead_ms)
         is_short = leap is not None and state.now_ms - leap[1] <= WRONG_MS_MAX
         return is_short and self._clocks.is_beyond_doubt()
 
@@ -95,7 +95,7 @@ class TimeCorrector(Actor):
         if not is_trial:
             self._clocks.accept()
         state, to_ms = self._raft.state, self._clocks.read().wall_ms
-        leap = across(state.leaps, to_ms)
+        leap = jump_spanning(state.leaps, to_ms)
         ahead_ms = state.now_ms - to_ms
         if ahead_ms <= self._clocks.bound_ms:
             return Setback(state.now_ms, to_ms, 0, 0)
@@ -109,7 +109,7 @@ class TimeCorrector(Actor):
         shift, jobs = Shift(found.from_ms, found.to_ms), state.tables.jobs
         waiting_again = moved = 0
         for entry in list(jobs.entries()):
-            verdict = judge(entry, shift)
+            verdict = due_time_correction(entry, shift)
             waiting_again += verdict.waits_again * entry.live
             moved += verdict.moves * entry.live
             await slices.step()

@@ -18,12 +18,12 @@ from cluster.machine.commands import Command, CompleteJobs, CompleteMany
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 
 if TYPE_CHECKING:
-    from cluster.actors.proposals.proposer import Part, Proposer
+    from cluster.actors.proposals.proposer import Proposal, Proposer
     from cluster.raft_state import RaftState
 
 LEVEL = COMMAND_LEVELS[CompleteMany]
-GATHERED_JOBS_MAX = 2_000  # Applying this many blocks the event loop for a few milliseconds.
-GATHERED_BYTES_MAX = 256 << 10
+MERGED_JOBS_MAX = 2_000  # Applying this many blocks the event loop for a few milliseconds.
+MERGED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
 
 T = TypeVar("T")
@@ -70,12 +70,12 @@ class Completions:
     def __init__(self, raft: RaftState, proposer: Proposer) -> None:
         self._raft = raft
         self._proposer = proposer
-        self._open: _OpenCommand | None = None
+        self._open: _MergedCompletions | None = None
         self.waiting_bytes = 0
         # By worker id, the failed attempts since its last success.
         self.failures: dict[int, int] = {}
         # Returns commands to append after these completions, in the same log entry.
-        self.next_parts: Callable[[Sequence[Report]], list[Part]] = lambda reports: []
+        self.successor_assignments: Callable[[Sequence[Report]], list[Proposal]] = lambda _: []
 
     @property
     def may_share(self) -> bool:
@@ -89,36 +89,36 @@ class Completions:
             report = report._replace(outputs=sealed[0], logs=sealed[1])
         if self.failures:
             self.failures.pop(report.worker_id, None)
-        gathered = self._open
-        if gathered is None:
+        merged = self._open
+        if merged is None:
             if self.waiting_bytes >= WAITING_BYTES_MAX:
                 raise Overloaded("too many job results are waiting to be committed")
-            gathered = _OpenCommand(self)
-            self._proposer.propose_late(gathered)
-            self._open = gathered
-        gathered.add(report)
+            merged = _MergedCompletions(self)
+            self._proposer.propose_lazily(merged)
+            self._open = merged
+        merged.add(report)
 
     def start_new_command(self) -> None:
         """Start a new command, so that later reports follow everything proposed so far."""
         self._open = None
 
-    def close(self, gathered: _OpenCommand) -> None:
+    def close(self, merged: _MergedCompletions) -> None:
         """Take no more reports for this command."""
-        if self._open is gathered:
+        if self._open is merged:
             self._open = None
 
-    def one_by_one(self, reports: Sequence[Report]) -> None:
+    def propose_separately(self, reports: Sequence[Report]) -> None:
         """Propose a separate command for each report, so that an invalid one cannot fail the
         others."""
         for report in reports:
             try:
-                parts: list[Part] = [(report.command(), _SingleReport(report))]
-                self._proposer.propose_together(parts, is_sealed=True)
+                proposals: list[Proposal] = [(report.command(), _SingleReport(report))]
+                self._proposer.propose_together(proposals, is_sealed=True)
             except Exception as error:  # The caller must get an answer after any error.
                 report.callback.failed(error)
 
 
-class _OpenCommand:
+class _MergedCompletions:
     """A command that still accepts reports, with the callers that wait for its result."""
 
     __slots__ = ("_bytes", "_is_followed", "_jobs", "_owner", "_reports")
@@ -137,19 +137,19 @@ class _OpenCommand:
             size = _size(report)
             self._bytes += size
             self._owner.waiting_bytes += size
-        if self._jobs >= GATHERED_JOBS_MAX or self._bytes >= GATHERED_BYTES_MAX:
+        if self._jobs >= MERGED_JOBS_MAX or self._bytes >= MERGED_BYTES_MAX:
             self._owner.close(self)
 
-    # -- what the proposer asks ------------------------------------------------------------------
+    # -- called by the proposer ------------------------------------------------------------------
 
-    def parts(self) -> list[Part]:
+    def build(self) -> list[Proposal]:
         """Close the command and return it with the commands that follow it in the entry."""
-        self._leave()
+        self._close()
         if len(self._reports) > 1 and not self._owner.may_share:
             return [(report.command(), _SingleReport(report)) for report in self._reports]
-        following = self._owner.next_parts(self._reports)
+        following = self._owner.successor_assignments(self._reports)
         self._is_followed = bool(following)
-        return [(_command(self._reports), self), *following]
+        return [(_completion_command(self._reports), self), *following]
 
     def on_applied(self, result: Result) -> None:
         if self._is_followed:  # Send the new assignments before the acknowledgements.
@@ -167,7 +167,7 @@ class _OpenCommand:
         elif isinstance(result, PerJob):
             self._answer_reports(result.codes)
         else:
-            self._owner.one_by_one(reports)
+            self._owner.propose_separately(reports)
 
     def _answer_reports(self, codes: list[int]) -> None:
         ends = accumulate(len(report.job_ids) for report in self._reports)
@@ -178,11 +178,11 @@ class _OpenCommand:
             )
 
     def failed(self, error: Exception) -> None:
-        self._leave()
+        self._close()
         for report in self._reports:
             report.callback.failed(error)
 
-    def _leave(self) -> None:
+    def _close(self) -> None:
         self._owner.close(self)
         self._owner.waiting_bytes -= self._bytes
         self._bytes = 0
@@ -207,7 +207,7 @@ def _size(report: Report) -> int:
     return sum(map(len, filter(None, chain(report.outputs or (), report.logs or ()))))
 
 
-def _command(reports: Sequence[Report]) -> Command:
+def _completion_command(reports: Sequence[Report]) -> Command:
     if len(reports) == 1:
         return reports[0].command()
     jobs = [report.job_ids for report in reports]

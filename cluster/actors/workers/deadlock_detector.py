@@ -67,7 +67,7 @@ class DeadlockSearch:
         # A cache, because thousands of similar jobs may wait at the same gates.
         self._at_gates: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
 
-    def circle(self, waiter: int, wanted: Awaited) -> list[WaitTarget]:
+    def find_cycle(self, waiter: int, wanted: Awaited) -> list[WaitTarget]:
         """Return the cycle from `wanted` back to the job `waiter`, or an empty list if there is
         none.
 

@@ -36,7 +36,7 @@ class WaitingHolders:
     def __contains__(self, job_id: int) -> bool:
         return job_id in self._awaited
 
-    def having(self, state: State, what: Subject | int) -> tuple[int, ...]:
+    def holders_of(self, state: State, what: Subject | int) -> tuple[int, ...]:
         if self._known.keys() != self._awaited.keys():
             self._follow(state)
         return tuple(self._having.get(what, ()))
@@ -76,11 +76,11 @@ class WaitingTakers:
         state, now_ns = self._state, self._state.now_ms * MS_NS
         for demand in _demands(state, self._job):
             limit, subject, running, _ = demand
-            if subject.kind != kind or demand.room(state.tables, now_ns):
+            if subject.kind != kind or demand.headroom(state.tables, now_ns):
                 continue
             if limit.paused_ms or not 0 < limit.concurrency <= running:
                 continue  # An operator or the passing of time unblocks this limit.
-            takers = self._waiting.having(state, subject)
+            takers = self._waiting.holders_of(state, subject)
             if kind == "breaker":  # Only the circuit breaker's probe job counts.
                 probe_id = state.tables.breakers.open[subject].probe_id
                 takers = (probe_id,) * (probe_id in self._waiting)
@@ -100,9 +100,11 @@ class WaitingTakers:
             row = tables.workers[worker_id]
             if row.draining or not meets_requirements(row.spec.labels, wants):
                 continue
-            takers = self._waiting.having(self._state, worker_id)
+            takers = self._waiting.holders_of(self._state, worker_id)
             for name, _ in wants.resources:
-                if tables.job_keys.reservations.taken(worker_id, name) > self._held(takers, name):
+                if tables.job_keys.reservations.reserved_amount(worker_id, name) > self._held(
+                    takers, name
+                ):
                     return
             found += takers
         names = ", ".join(name for name, _ in wants.resources)

@@ -123,7 +123,7 @@ class PollingWorkers:
         reports that the client has disconnected, return no jobs. Call `wake` to have that
         checked at once."""
         session, sink = self._session(worker_id)
-        self._registry.seen(worker_id)
+        self._registry.note_alive(worker_id)
         if not sink.jobs and not session.draining:
             try:
                 await self._wait(session, sink, maximum, wait_s, is_gone)
@@ -179,7 +179,7 @@ class PollingWorkers:
         """Handle a heartbeat that lists the worker's `running` attempts. Jobs that were handed out
         but are still not listed after one TTL are released."""
         session, sink = self._session(worker_id)
-        self._registry.seen(worker_id)
+        self._registry.note_alive(worker_id)
         now_ms = session.seen_ms
         held = self._registry.held(worker_id)
         await self._take_back_missing(worker_id, sink, held, set(running), now_ms)

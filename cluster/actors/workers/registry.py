@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from cluster.actors.dispatch.available_worker_index import Capacity
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
-from cluster.actors.proposals.proposer import FutureCaller, Proposer
+from cluster.actors.proposals.proposer import FutureCallback, Proposer
 from cluster.actors.services_for_api import (
     AttemptError,
     NotLeader,
@@ -215,7 +215,7 @@ class WorkerRegistry:
 
     # -- liveness --------------------------------------------------------------------------------
 
-    def seen(self, worker_id: int) -> None:
+    def note_alive(self, worker_id: int) -> None:
         """Record that the worker is alive."""
         if (session := self.sessions.get(worker_id)) is None:
             return
@@ -338,7 +338,7 @@ class WorkerRegistry:
             session.gone_since_ms = self._clock.monotonic_ms()
             self._watch(session)
 
-    def has_shown(self, worker_id: int, key: str) -> None:
+    def note_api_key(self, worker_id: int, key: str) -> None:
         """Record the id of the API key that the worker has presented, if any."""
         session = self.sessions.get(worker_id)
         if session is not None:
@@ -370,7 +370,7 @@ class WorkerRegistry:
         if session is not None:
             had, session.credit = session.credit, max(session.credit + credit, 0)
             # Otherwise no job was waiting for this credit.
-            if credit > 0 and (not had or session.is_kept):
+            if credit > 0 and (not had or session.is_reserved):
                 self._wake()
 
     # -- results ---------------------------------------------------------------------------------
@@ -384,7 +384,7 @@ class WorkerRegistry:
         logs: list[str | None] | None,
     ) -> list[int]:
         """Commit successes. Return the ids of the jobs whose attempts were stale."""
-        answer = FutureCaller[list[int]]()
+        answer = FutureCallback[list[int]]()
         self.completions.add(Report(worker_id, job_ids, attempts, outputs, logs, answer))
         return await answer.future
 

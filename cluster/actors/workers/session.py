@@ -29,8 +29,8 @@ class Session:
         "gone_since_ms",
         "grace_ms",
         "has_culprit",
-        "is_kept",
         "is_last",
+        "is_reserved",
         "key_id",
         "over",
         "polls",
@@ -52,7 +52,7 @@ class Session:
         self.grace_ms = grace_ms
         self.check_slot: int | None = None  # see `Watch`
         self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.
-        self.is_kept = False  # Reserved for a single job. See `Quarantine`.
+        self.is_reserved = False  # Reserved for a single job. See `Quarantine`.
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.
         self.polls = False  # Grants credit for one poll at a time.
         self.connected_ms = 0
@@ -67,7 +67,7 @@ class Session:
     @property
     def is_closed(self) -> bool:
         """Whether the worker takes no new jobs, because it is reserved or blocked."""
-        return self.is_kept or self.blocked_seconds > 0
+        return self.is_reserved or self.blocked_seconds > 0
 
     @property
     def credit(self) -> int:

@@ -439,7 +439,7 @@ def interrupted_steps(
     }
     if data_keys is not None and data_keys.is_on:
         try:
-            ended = {data_keys.opened(name) for name in ended}
+            ended = {data_keys.decrypt(name) for name in ended}
         except KeyMissing:
             return []
     ended = set(map(_canonical, ended))

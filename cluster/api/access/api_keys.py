@@ -21,8 +21,8 @@ from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
 from cluster.api.workers.list_and_drain_routes import is_without_key
@@ -92,7 +92,7 @@ def _stored(services: Services, key_id: str) -> Key:
 
 
 def require_on(services: Services) -> None:
-    if views.opening(services.raft.state) is None:
+    if views.access_activation(services.raft.state) is None:
         raise ProblemError(
             "conflict",
             "access control is off, so the cluster uses no keys: run `quorate access init` first",
@@ -108,7 +108,7 @@ def require_on(services: Services) -> None:
 async def get_access(call: Call[None, Query]) -> AccessView:
     services = call.services
     state = access_state(call.request, services)
-    opening, row = views.opening(state), views.keys(state).find(WHO.get().id)
+    opening, row = views.access_activation(state), views.keys(state).find(WHO.get().id)
     has_grace = opening is not None and opening.grace_until_ms > services.clock.now_ms()
     return AccessView(
         enabled=opening is not None,
@@ -145,13 +145,13 @@ async def init_access(call: Call[InitRequest, Query]) -> NewKey:
     """Connected workers keep running. Give them keys before the grace period ends."""
     services, request = call.services, call.body
     state = services.raft.state
-    if views.opening(state) is not None or services.settings.access_key_file is not None:
+    if views.access_activation(state) is not None or services.settings.access_key_file is not None:
         raise _opened_before()  # Write no log entry, because anybody can send this request.
     require_level(services.raft.feature_level, SHARING, "keys need")
     grace_s = request.grace_seconds
     if grace_s is None:
         grace_s = GRACE_SECONDS if views.worker_count(state) else 0.0
-    grace_until_ms = services.clock.now_ms() + ms(grace_s) if grace_s else 0
+    grace_until_ms = services.clock.now_ms() + to_ms(grace_s) if grace_s else 0
     secret = new_secret(key_id := new_key_id())
     first = Key(
         key_id, secret.digest, "admin", check_label(request.name, "/name"), sees_payloads=True
@@ -208,7 +208,7 @@ def _tenant(request: KeyRequest) -> str:
     """Returns the tenant of the new key. Raises ProblemError."""
     own, asked = WHO.get().tenant, request.tenant or ""
     if own and asked not in ("", own):
-        raise refuse(
+        raise validation_error(
             "/tenant", f"you can only create keys for your tenant {own}: leave this field out"
         )
     require_tenant(asked, "/tenant")
@@ -228,7 +228,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
     services, request = call.services, call.body
     require_on(services)
     if request.role == "admin" and request.queues:
-        raise refuse(
+        raise validation_error(
             "/queues", "an admin key cannot be limited to some queues: choose another role"
         )
     expires_s = request.expires_seconds
@@ -243,7 +243,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
         check_label(request.name, "/name"),
         tuple(prefix_of(tenant) + queue for queue in queues),
         SEES_PAYLOADS[request.role] if request.payloads is None else request.payloads,
-        0 if expires_s is None else services.clock.now_ms() + ms(expires_s),
+        0 if expires_s is None else services.clock.now_ms() + to_ms(expires_s),
         made_by=WHO.get().label,
         tenant=tenant,
     )
@@ -262,7 +262,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
 async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
     services = call.services
     row, now_ms = _stored(services, call.path("key_id")), services.clock.now_ms()
-    key_id, until_ms = row.id, now_ms + ms(call.body.overlap_seconds)
+    key_id, until_ms = row.id, now_ms + to_ms(call.body.overlap_seconds)
     if row.old_until_ms > now_ms and until_ms > now_ms:
         until = f"{datetime.fromtimestamp(row.old_until_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
         raise ProblemError(
@@ -287,4 +287,4 @@ async def revoke_key(call: Call[None, Query]) -> None:
     await propose(call.services, RevokeKey(_stored(call.services, call.path("key_id")).id))
     # All workers are connected to this node, the leader.
     for connection in list(call.request.app[CONNECTIONS]):
-        connection.is_welcome()
+        connection.check_api_key()

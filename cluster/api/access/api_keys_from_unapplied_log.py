@@ -190,7 +190,7 @@ class UnappliedKeys:
         applied = self._raft.state
         opened = api_keys.OpenAccess(self.first_key, secrets.token_bytes(SECRET_BYTES))
         provisional = with_changes(applied, [Change(0, applied.now_ms, opened)])
-        return self._applied.reading(_WhileEmpty(self._raft, provisional))
+        return self._applied.with_state(_WhileEmpty(self._raft, provisional))
 
     async def keyring(self) -> Keyring:
         """Returns the keys as of the end of this node's log."""
@@ -201,10 +201,10 @@ class UnappliedKeys:
             changes = [*changes, Change(0, applied.now_ms, api_keys.AddKey(self.recovery_key))]
         if not changes:
             return self._applied
-        source = views.keys(applied).mark, views.opening(applied), changes
+        source = views.keys(applied).mark, views.access_activation(applied), changes
         if self._provisional is None or self._provisional[0] != source:
             self._provisional = source, with_changes(applied, changes)
-        return self._applied.reading(_UntilCurrent(raft, self._provisional[1]))
+        return self._applied.with_state(_UntilCurrent(raft, self._provisional[1]))
 
     async def _unapplied_changes(self) -> list[Change]:
         """Returns the access commands after the applied index. Each entry is searched only once,

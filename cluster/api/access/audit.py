@@ -16,7 +16,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO, prefix_of
 from cluster.api.access.role_permissions import OPERATE_TENANT
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -64,7 +64,7 @@ class AuditAnswer(Struct):
     next_cursor: str | None
 
 
-def _shown(services: Services, entry: Entry, *, in_chain: bool = True) -> AuditEntryAnswer:
+def _entry_response(services: Services, entry: Entry, *, in_chain: bool = True) -> AuditEntryAnswer:
     definition = access_views.audit_definition(services.raft.state, entry.number)
     return AuditEntryAnswer(
         entry.number if in_chain else None,
@@ -95,7 +95,7 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
             )
         own, next_cursor = await own_page(call.services, tenant, limit, cursor)
         return AuditAnswer(
-            [_shown(call.services, entry, in_chain=False) for entry in own], next_cursor
+            [_entry_response(call.services, entry, in_chain=False) for entry in own], next_cursor
         )
     before = place_in(cursor, b"i", int) if cursor else 0
     if asked:
@@ -103,7 +103,7 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
         found = await signed_page(call.services, signers, limit + 1, before)
     else:
         found = views.audit(call.services.raft.state).newest(before, limit + 1)
-    shown = [_shown(call.services, entry) for entry in found[:limit]]
+    shown = [_entry_response(call.services, entry) for entry in found[:limit]]
     more = len(found) > limit
     return AuditAnswer(shown, cursor_of(b"i%d" % found[limit - 1].number) if more else None)
 
@@ -172,7 +172,7 @@ class TenantEntryMatcher:
         key_id = signature.rpartition(" (")[2]
         return key_id.startswith(self._prefix) or key_id in self._keys
 
-    def shown(self, entry: Entry) -> Entry:
+    def without_prefix(self, entry: Entry) -> Entry:
         """Returns the entry with the tenant's prefix removed from all names."""
         name, _, key_id = entry.by.rpartition(" (")
         return replace(
@@ -203,7 +203,7 @@ def without_prefix(definition: bytes) -> bytes:
         return definition
     fields = _fields_of(definition)
     for name in fields.keys() & {"id", "queue"}:
-        fields[name] = Raw(msgspec.json.encode(shown(msgspec.json.decode(fields[name]))))
+        fields[name] = Raw(msgspec.json.encode(without_tenant(msgspec.json.decode(fields[name]))))
     for name in fields.keys() & {"on_success", "on_failure"}:
         fields[name] = Raw(without_prefix(bytes(fields[name])))
     return msgspec.json.encode(fields)
@@ -234,7 +234,7 @@ async def own_page(
 ) -> tuple[list[Entry], str | None]:
     """Returns a page of the tenant's entries, newest first, and the cursor of the next page."""
     state, slices = services.raft.state, Slices(services.clock)
-    words, opening = TenantEntryMatcher(tenant, views.keys(state)), views.opening(state)
+    words, opening = TenantEntryMatcher(tenant, views.keys(state)), views.access_activation(state)
     secret = opening.node_secret if opening is not None else b""
 
     def mark_of(entry: Entry) -> bytes:
@@ -256,4 +256,4 @@ async def own_page(
         elif mark_of(entry) == last:
             last = b""
     more = cursor_of(b"e" + mark_of(found[limit - 1])) if len(found) > limit else None
-    return [words.shown(entry) for entry in found[:limit]], more
+    return [words.without_prefix(entry) for entry in found[:limit]], more

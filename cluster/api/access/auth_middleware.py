@@ -32,10 +32,10 @@ from cluster.api.access.principals import (
 from cluster.api.access.queue_scope import require_schedule
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.role_permissions import Need
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError
-from cluster.api.http.consistency import confirm
+from cluster.api.http.consistency import read_barrier
 from cluster.api.http.forwarding import SESSION
 from cluster.consensus.read_only_views import is_current
 from cluster.machine import views
@@ -68,7 +68,7 @@ class WrongKeyThrottle:
         # Maps an address to its number of failures and the time of the last failure.
         self._failures: OrderedDict[str, tuple[int, float]] = OrderedDict()
 
-    async def met(self, address: str) -> None:
+    async def record_failure(self, address: str) -> None:
         """Records a failed attempt from this address, and sleeps for its backoff."""
         self.total += 1
         now_s = asyncio.get_running_loop().time()
@@ -126,13 +126,13 @@ class Guard:
         if (cells := self._services.cells) is not None:
             if (forwarded := await cells.forward(request, served, who)) is not None:
                 return cast(web.StreamResponse, forwarded)
-            handler = cells.around(served.endpoint, handler)
+            handler = cells.wrap_handler(served.endpoint, handler)
         if need.submits and self._services.raft.is_leader:
             size = request.content_length
             size = len(await request.read()) if size is None else size
             self._submissions.count(self._services, who, size)
         if who.queues and (schedule_id := request.match_info.get("schedule_id")):
-            require_schedule(self._services, own(schedule_id))
+            require_schedule(self._services, with_tenant(schedule_id))
         # A worker's actions are recorded in its jobs, so they are not audited.
         is_work = need.rights == ("work",) or ("work" in need.rights and who.role == "worker")
         SIGNER.set("" if is_work else who.signature)
@@ -162,7 +162,7 @@ class Guard:
         except ProblemError:
             if credential_in(request.headers) and self._services.raft.leader_id is not None:
                 with suppress(ProblemError):
-                    await confirm(self._services)  # The keys may be on their way.
+                    await read_barrier(self._services)  # The keys may be on their way.
             if not (keyring := await self.unapplied.keyring()).is_on:
                 raise
             return keyring
@@ -202,7 +202,7 @@ class Guard:
     async def _refuse(self, request: web.Request, who: Principal, need: Need) -> NoReturn:
         if who == UNAUTHENTICATED and "work" in need.rights:
             # Workers of earlier releases retry immediately and forever.
-            await self._keyless.met(request.remote or "")
+            await self._keyless.record_failure(request.remote or "")
         raise _refusal(who, need)
 
     async def _open(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -212,7 +212,7 @@ class Guard:
             return await handler(request)
         except ProblemError as problem:
             if problem.code == "unauthorized":
-                await self._guesses.met(request.remote or "")
+                await self._guesses.record_failure(request.remote or "")
             raise
 
     async def _identify(self, request: web.Request, need: Need, keyring: Keyring) -> Principal:
@@ -223,7 +223,7 @@ class Guard:
         who = keyring.find(credential, or_ended=need.finishes)
         if who is None and need.is_open:
             if need.identifies_caller:  # The response would reveal whether a guess was right.
-                await self._guesses.met(request.remote or "")
+                await self._guesses.record_failure(request.remote or "")
             return UNAUTHENTICATED
         if who is None:
             await self._catch_up_with_keys()
@@ -235,7 +235,7 @@ class Guard:
                 "not_ready", "this cluster has not stored its first key yet: try again shortly"
             )
         if who is None:
-            await self._guesses.met(request.remote or "")
+            await self._guesses.record_failure(request.remote or "")
             is_expired = self._keyring.find(credential, or_ended=True) is not None
             raise _unknown(
                 is_expired=is_expired,
@@ -252,7 +252,7 @@ class Guard:
                 "Until this node has received the cluster's keys, it accepts only the key in its "
                 "access_key_file, and only for its status, /metrics and /v1/debug"
             )
-        await confirm(
+        await read_barrier(
             self._services,
             "this node cannot check this API key, because it does not know the key and cannot "
             f"fetch the latest keys: {{error}}. Nothing was applied. {advice}",
@@ -262,7 +262,7 @@ class Guard:
         """Returns whether the request concerns a job that was assigned before the grace period
         ended. A polling worker without a key may finish its jobs, as a connected worker may."""
         state = self._services.raft.state
-        opening = views.opening(state)
+        opening = views.access_activation(state)
         if opening is None or self._services.clock.now_ms() < opening.grace_until_ms:
             return False
         job_ids: Iterable[int] = ()

@@ -49,7 +49,7 @@ async def recover(services: Services, key: Key) -> None:
     raft = services.raft
     SIGNER.set(f"{key.name} ({key.id})")
     while (stored := views.keys(raft.state).find(key.id)) is None:
-        if raft.is_leader and views.opening(raft.state) is not None:
+        if raft.is_leader and views.access_activation(raft.state) is not None:
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                 result = await services.proposer.propose(AddKey(key))
                 if result is Rejected.FULL:
@@ -82,7 +82,7 @@ async def ask_for_keys(services: Services, first: Key) -> None:
     is ignored afterwards."""
     raft = services.raft
     SIGNER.set(f"{first.name} ({first.id})")
-    while views.opening(raft.state) is None:
+    while views.access_activation(raft.state) is None:
         if raft.is_leader and raft.feature_level >= SHARING:
             command = OpenAccess(first, secrets.token_bytes(SECRET_BYTES))
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):

@@ -18,7 +18,7 @@ OFF = (
 
 def access_warnings(services: Services) -> list[str]:
     """Returns a warning if access control is off and other machines can reach this node."""
-    is_on = views.opening(services.raft.state) is not None
+    is_on = views.access_activation(services.raft.state) is not None
     return [] if is_on or is_loopback(services.settings.http) else [OFF]
 
 
@@ -27,5 +27,5 @@ async def log_notice(services: Services) -> None:
     await services.raft.joined()
     if access_warnings(services):
         log.warning(OFF)
-    elif views.opening(services.raft.state) is None:
+    elif views.access_activation(services.raft.state) is None:
         log.info(OFF)

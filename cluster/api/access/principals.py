@@ -60,7 +60,7 @@ class Principal(NamedTuple):
         return (self.beginnings, self.queues) if self.queues else (("",), ())
 
     @property
-    def seen(self) -> SomeQueues | None:
+    def visible_queues(self) -> SomeQueues | None:
         """The visible queues as a filter for lists and indexes, or None if all are visible."""
         names = frozenset(queue for queue in self.queues if not queue.endswith("*"))
         return SomeQueues(names, self.beginnings) if self.queues else None
@@ -156,7 +156,7 @@ class Keyring:
         is_closed = settings.access_key_file is not None
         return cls(services.raft, services.clock, settings.cluster_secret, is_closed=is_closed)
 
-    def reading(self, source: StateSource) -> Keyring:
+    def with_state(self, source: StateSource) -> Keyring:
         """Returns a keyring with the same settings that reads another state."""
         return Keyring(
             source, self._clock, self._cluster_secret.decode(), is_closed=self._is_closed
@@ -169,12 +169,12 @@ class Keyring:
 
     @property
     def is_on(self) -> bool:
-        return self._is_closed or views.opening(self._raft.state) is not None
+        return self._is_closed or views.access_activation(self._raft.state) is not None
 
     @property
     def awaits_first(self) -> bool:
         """Whether keys are required although the first key is not in the log yet."""
-        return self._is_closed and views.opening(self._raft.state) is None
+        return self._is_closed and views.access_activation(self._raft.state) is None
 
     def find(self, credential: str, *, or_ended: bool = False) -> Principal | None:
         """Returns the key's principal, or None if the key is unknown, revoked or expired. With
@@ -222,7 +222,7 @@ class Keyring:
     def guest(self, *, or_ended: bool = False) -> Principal:
         """Returns the principal of a caller without a key. During the grace period after access
         control was enabled, that caller has the worker role."""
-        opening = views.opening(self._raft.state)
+        opening = views.access_activation(self._raft.state)
         if opening is None:
             return UNAUTHENTICATED if self._is_closed else ANYBODY
         has_begun = or_ended and opening.grace_until_ms
@@ -235,7 +235,7 @@ class Keyring:
     def node_token(self) -> str | None:
         """Returns the token with which nodes authenticate to each other, or None if access control
         is off."""
-        opening = views.opening(self._raft.state)
+        opening = views.access_activation(self._raft.state)
         if opening is None:
             return None
         key = opening.node_secret + self._cluster_secret

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.commands import (
@@ -66,11 +66,11 @@ def only_own(wanted: JobFilter) -> JobFilter:
     """Narrows the filter to the caller's queues, so that the search skips other queues. Raises
     ProblemError if the filter names a forbidden queue."""
     require_asked(wanted.queue)
-    seen = WHO.get().seen
+    seen = WHO.get().visible_queues
     return wanted if seen is None or wanted.queue else replace(wanted, queues=seen)
 
 
-def offered(queues: Sequence[str]) -> tuple[str, ...]:
+def served_queues(queues: Sequence[str]) -> tuple[str, ...]:
     """Returns the queues that a worker serves, with `*` replaced by the queues of its key. Raises
     ProblemError for a forbidden queue."""
     who = WHO.get()
@@ -82,7 +82,7 @@ def offered(queues: Sequence[str]) -> tuple[str, ...]:
                 "queues that the worker serves",
             )
         return tuple(sorted(who.queues))
-    named = tuple(map(own, queues))
+    named = tuple(map(with_tenant, queues))
     for queue in named:
         require_queue(queue)
     return named
@@ -114,7 +114,7 @@ def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int |
     return [i if i is not None and seen(i) else None for i in job_ids]
 
 
-def apart(group: JobGroup) -> JobGroup:
+def scope_unique_keys(group: JobGroup) -> JobGroup:
     """Prefixes the unique keys with the queue if the caller's API key is queue-scoped. Otherwise
     the caller could find and replace jobs in other queues."""
     if group.unique_keys is None or not WHO.get().queues:
@@ -126,12 +126,12 @@ def apart(group: JobGroup) -> JobGroup:
 
 
 def queue_scoped_key(queue: str, key: str) -> str:
-    return _beginning(queue) + key
+    return _unique_key_prefix(queue) + key
 
 
 def unique_key_of(queue: str, stored: str) -> str:
     """Returns a stored unique key as the user gave it, without the queue prefix."""
-    return stored.removeprefix(_beginning(queue)) if APART in stored else stored
+    return stored.removeprefix(_unique_key_prefix(queue)) if APART in stored else stored
 
 
 def request_key_of(key: str) -> str:
@@ -144,11 +144,11 @@ def request_key_of(key: str) -> str:
 def stored_workflow_key(key: str) -> str:
     """Returns the stored form of a workflow's key. Each tenant and each queue-scoped API key has
     its own namespace."""
-    return own(key) if WHO.get().prefix or not key else request_key_of(key)
+    return with_tenant(key) if WHO.get().prefix or not key else request_key_of(key)
 
 
 def key_as_given(known: str) -> str:
-    return shown(known).rpartition(APART)[2]
+    return without_tenant(known).rpartition(APART)[2]
 
 
 def require_schedule(services: Services, schedule_id: str) -> None:
@@ -166,7 +166,7 @@ def require_schedule(services: Services, schedule_id: str) -> None:
         )
 
 
-def _beginning(queue: str) -> str:
+def _unique_key_prefix(queue: str) -> str:
     return f"{queue}{APART}"
 
 

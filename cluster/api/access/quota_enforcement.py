@@ -31,7 +31,7 @@ def pending(services: Services, tenant: str) -> int:
     return access_views.pending(services.raft.state, tenant)
 
 
-def scheduled(services: Services, tenant: str) -> int:
+def count_schedules(services: Services, tenant: str) -> int:
     return views.schedules_named(services.raft.state, prefix_of(tenant))
 
 
@@ -68,14 +68,14 @@ async def room_for_schedule(services: Services) -> AsyncIterator[None]:
     maximum = views.tenant(services.raft.state, tenant).schedules_max if tenant else 0
 
     def room() -> int:
-        if (has := scheduled(services, tenant)) >= maximum:
+        if (has := count_schedules(services, tenant)) >= maximum:
             raise _exceeded("schedules", maximum, f"the tenant already has {has} schedules")
         return maximum - has
 
     if not maximum:
         yield
         return
-    async with services.under_way.reserved([Quota(f"schedules {tenant}", 1, room)]):
+    async with services.quota_reservations.reserved([Quota(f"schedules {tenant}", 1, room)]):
         yield
 
 
@@ -134,7 +134,7 @@ class SubmissionQuotas:
             self._requests[who.counted_as] += 1
             self._bytes[who.tenant] += size
 
-    def take_back(self, who: Principal, size: int) -> None:
+    def refund(self, who: Principal, size: int) -> None:
         """Reverses `record_usage` for a request that will be counted elsewhere."""
         if who.id:
             self._requests[who.counted_as] -= 1

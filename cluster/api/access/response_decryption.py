@@ -21,10 +21,10 @@ JSON = "application/json"
 AT_ONCE_BYTES = 64 << 10  # Larger responses are decrypted in a thread.
 
 
-def plain(services: Services, payload: bytes) -> bytes:
+def decrypt_payload(services: Services, payload: bytes) -> bytes:
     """Returns the decrypted payload, for code that must inspect it. Raises KeyMissing."""
     data_keys = services.data_keys
-    return data_keys.opened(payload, WHO.get().tenant) if data_keys.is_on else payload
+    return data_keys.decrypt(payload, WHO.get().tenant) if data_keys.is_on else payload
 
 
 def plain_text(services: Services, text: str) -> str:
@@ -48,7 +48,7 @@ class Decryption:
         if isinstance(body, bytes) and MARK in body and answer.content_type == JSON:
             tenant = WHO.get().tenant
             if len(body) > AT_ONCE_BYTES:
-                answer.body = await asyncio.to_thread(self._data_keys.opened, body, tenant)
+                answer.body = await asyncio.to_thread(self._data_keys.decrypt, body, tenant)
             else:
-                answer.body = self._data_keys.opened(body, tenant)
+                answer.body = self._data_keys.decrypt(body, tenant)
         return answer

@@ -16,15 +16,15 @@ from msgspec import UNSET, Raw, Struct
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO, prefix_of
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import ADMIN_TENANT, FINISH
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
 from cluster.encryption_at_rest import CannotEncrypt, Encryption
@@ -68,7 +68,7 @@ routes = Routes("access", {"name": SecretName})
 
 
 def _answer(services: Services, row: Secret) -> SecretView:
-    name, tasks = shown(row.name), tasks_of(services.raft.state, row.name)
+    name, tasks = without_tenant(row.name), tasks_of(services.raft.state, row.name)
     if tasks is not None:
         return SecretView(name, time_field(row.changed_ms), list(tasks))
     warning = _warning(name) if _expands_text(services) else None
@@ -78,7 +78,9 @@ def _answer(services: Services, row: Secret) -> SecretView:
 def _sealed(request: web.Request, name: str, value: str) -> bytes:
     _require_private(request)
     if len(value) < SECRET_CHARACTERS_MIN or len(value.encode()) > SECRET_BYTES_MAX:
-        raise refuse("/value", "a secret must have at least 8 characters and at most 16 KiB")
+        raise validation_error(
+            "/value", "a secret must have at least 8 characters and at most 16 KiB"
+        )
     try:
         return request.app[ENCRYPTION].seal(value.encode(), f"secret {name}")
     except CannotEncrypt as error:
@@ -93,7 +95,7 @@ def _name(call: Call[SecretRequest, Query] | Call[None, Query]) -> str:
             "validation",
             "the name of a tenant's secret cannot contain a dot: the tenant is added automatically",
         )
-    return own(name)
+    return with_tenant(name)
 
 
 def _require_private(request: web.Request) -> None:
@@ -176,7 +178,7 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
         raise refusal(Rejected.UNKNOWN_JOB)
     if view.state != lifecycle.RUNNING or view.attempt != call.body.attempt:
         raise refusal(Rejected.STALE_ATTEMPT)
-    payload, prefix = plain(call.services, view.payload), _prefix_for(view.spec.queue)
+    payload, prefix = decrypt_payload(call.services, view.payload), _prefix_for(view.spec.queue)
     granted = granted_names(call.services, view.spec, payload)
     if refused := explicit_in(payload) - granted:
         raise ProblemError(
@@ -256,7 +258,7 @@ def secret_warnings(services: Services) -> list[str]:
     if not _expands_text(services):
         return []
     names = [
-        shown(row.name)
+        without_tenant(row.name)
         for row in access_views.secrets(state).page(who.prefix, "", Secrets.rows_max)
         if tasks_of(state, row.name) is None
     ]

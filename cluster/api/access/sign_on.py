@@ -28,8 +28,8 @@ from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.cross_site_protection import scheme_of
-from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.access import views
 from cluster.machine.access.api_keys import AddKey, Key
@@ -144,10 +144,10 @@ async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
         asked.client_id,
         asked.client_secret or "",
         asked.scopes,
-        ms(asked.session_seconds),
+        to_ms(asked.session_seconds),
         tuple(Grant(g.claim, g.value, g.role, g.tenant or "") for g in asked.grants),
     )
-    await call.kept(Issuers).metadata_of(row)
+    await call.singleton(Issuers).metadata_of(row)
     await propose(call.services, SetSignOn(row))
     return _answer(row)
 
@@ -199,7 +199,7 @@ async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
 )
 async def start(call: Call[None, StartQuery]) -> web.Response:
     request, row = call.request, _stored(call.services, call.query.sign_on)
-    metadata = await call.kept(Issuers).metadata_of(row)
+    metadata = await call.singleton(Issuers).metadata_of(row)
     scheme = scheme_of(request)
     attempt = _Attempt(
         row.name,
@@ -257,7 +257,7 @@ async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
     row = _stored(call.services, attempt.sign_on)
     secret = secret_value(call.services, call.request.app, row.client_secret)
     fields = {"code": query.code, "code_verifier": attempt.verifier, "redirect_uri": attempt.back}
-    token = await call.kept(Issuers).redeem(row, secret, fields)
+    token = await call.singleton(Issuers).redeem(row, secret, fields)
     made = await _admit(call, row, token, attempt.nonce)
     # Browsers never send the fragment to a server. The dashboard removes it from the URL.
     place = f"http://127.0.0.1:{attempt.port}/?key=" if attempt.port else "/#key="
@@ -271,7 +271,7 @@ async def _admit(call: Call[Any, Any], row: SignOn, token: str, nonce: str | Non
     services = call.services
     require_on(services)
     now_ms = services.clock.now_ms()
-    claims = await call.kept(Issuers).claims(row, token, now_ms // 1000)
+    claims = await call.singleton(Issuers).claims(row, token, now_ms // 1000)
     if nonce is not None and claims.get("nonce") != nonce:
         raise refused("this token was issued for another sign-on attempt: sign on again")
     name = _name(claims)
@@ -317,7 +317,7 @@ def _unchecked(token: str) -> dict[str, Any]:
     except (IndexError, ValueError, RecursionError):
         unverified = None
     if not isinstance(unverified, dict):
-        raise refuse(
+        raise validation_error(
             "/token",
             "this token is not a JWT, which has three parts separated by dots, with a "
             "base64url-encoded JSON object in the middle",

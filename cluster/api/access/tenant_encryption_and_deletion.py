@@ -12,7 +12,7 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import prefix_of
-from cluster.api.access.quota_enforcement import pending, scheduled
+from cluster.api.access.quota_enforcement import count_schedules, pending
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, require_level
@@ -154,7 +154,7 @@ async def delete_tenant(call: Call[None, Query]) -> None:
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
         )
     jobs = pending(services, name) + access_views.running(services.raft.state, name)
-    schedules, flows = scheduled(services, name), await _workflows(services, name)
+    schedules, flows = count_schedules(services, name), await _workflows(services, name)
     if jobs or schedules or flows:
         raise ProblemError(
             "conflict",
@@ -167,4 +167,4 @@ async def delete_tenant(call: Call[None, Query]) -> None:
     SIGNER.set(SIGNER.get() or "anonymous")
     await propose(services, DropTenant(name))
     for connection in list(call.request.app[CONNECTIONS]):
-        connection.is_welcome()
+        connection.check_api_key()

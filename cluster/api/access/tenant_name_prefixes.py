@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.api.access.principals import WHO
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.machine.access.tenant_task_names import OF_TENANT, display_name, named
 
 
@@ -20,10 +20,10 @@ def require_tenant(name: str, pointer: str) -> None:
             f"{name} is reserved for everything without a tenant: leave the tenant out, and "
             "limit the key to queues if needed"
         )
-        raise refuse(pointer, text)
+        raise validation_error(pointer, text)
 
 
-def own(name: str) -> str:
+def with_tenant(name: str) -> str:
     """Adds the caller's tenant prefix to a name from a request. An empty name stays empty."""
     prefix = WHO.get().prefix
     return prefix + name if name else name
@@ -32,10 +32,11 @@ def own(name: str) -> str:
 def shown_task(name: str) -> str:
     """Converts the stored name of a task, or of another subject of a setting, for the caller."""
     if OF_TENANT not in name:
-        return shown(name)
+        return without_tenant(name)
     return display_name(name.removeprefix(named(WHO.get().tenant, "")))
 
 
-def shown(name: str) -> str:
-    """Removes the caller's tenant prefix from a stored name. This is the inverse of `own`."""
+def without_tenant(name: str) -> str:
+    """Removes the caller's tenant prefix from a stored name. This is the inverse of
+    `with_tenant`."""
     return name.removeprefix(WHO.get().prefix)

@@ -6,11 +6,11 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.quota_enforcement import UNLIMITED, scheduled, submissions_max
+from cluster.api.access.quota_enforcement import UNLIMITED, count_schedules, submissions_max
 from cluster.api.access.role_permissions import ADMIN, OPERATE_TENANT
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import in_slices
 from cluster.machine import views
@@ -54,7 +54,7 @@ def _answer(
     )
     key = access_views.payload_keys(state).find(name)
     return TenantAnswer(
-        name, quotas, *in_queues, scheduled(services, name), key is not None and key.is_used
+        name, quotas, *in_queues, count_schedules(services, name), key is not None and key.is_used
     )  # fmt: skip
 
 
@@ -98,7 +98,7 @@ async def put_tenant(call: Call[Quotas, Query]) -> TenantAnswer:
                 f"{name} stands for everything without a tenant and cannot have this quota: "
                 "set limits on its queues, or a quota on submissions"
             )
-            raise refuse(f"/{field}", text)
+            raise validation_error(f"/{field}", text)
     submissions = asked.submissions_per_minute or UNLIMITED
     row = Tenant(
         name,

@@ -103,7 +103,7 @@ async def get_queue_series(call: Call[None, ClusterQuery]) -> QueueSeriesAnswer:
 async def _fetch_from_peers(call: Call[None, SeriesQuery]) -> bool:
     """Fetches older data from the peers, which a node lacks after it has joined or installed a
     snapshot. Returns whether any data was added."""
-    services, span, asked = call.services, call.query.span, call.kept(_FetchThrottle)
+    services, span, asked = call.services, call.query.span, call.singleton(_FetchThrottle)
     async with asked.lock:
         now_ms = services.clock.monotonic_ms()
         if now_ms < asked.next_ms[span]:
@@ -113,13 +113,13 @@ async def _fetch_from_peers(call: Call[None, SeriesQuery]) -> bool:
         session, before = call.request.app[SESSION], ring.known_from
         sent = call.request.headers
         shown = {name: sent[name] for name in KEY_HEADERS if name in sent}
-        for url in _others(services):
+        for url in _peer_urls(services):
             if (remote := await _ask(session, url, span, shown)) is not None:
                 _put(ring, remote)
         return ring.known_from != before
 
 
-def _others(services: Services) -> list[str]:
+def _peer_urls(services: Services) -> list[str]:
     own, addresses = services.raft.node_id, services.raft.addresses()
     return [url for member, url in addresses if url is not None and member != own]
 

@@ -15,9 +15,9 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import follow_up_queues, queue_scoped_key, require_queue
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.hooks.triggered_jobs import (
@@ -29,8 +29,8 @@ from cluster.api.hooks.triggered_jobs import (
     request_of,
     shown_job,
     start,
-    starter,
     stored_form,
+    submitting_principal,
 )
 from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json
@@ -76,7 +76,12 @@ def _answer(services: Services, row: Rule) -> RuleView:
     ]
     job, _ = shown_job(row)
     return RuleView(
-        shown(row.name), shown(row.event), job, when, row.version, time_field(row.changed_ms)
+        without_tenant(row.name),
+        without_tenant(row.event),
+        job,
+        when,
+        row.version,
+        time_field(row.changed_ms),
     )
 
 
@@ -95,23 +100,23 @@ async def get_rule(call: Call[None, ReadQuery]) -> RuleView:
 async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
-    wanted, name, services = call.body, own(call.path("name")), call.services
+    wanted, name, services = call.body, with_tenant(call.path("name")), call.services
     table, who = rules(services.raft.state), WHO.get()
     old = table.find(name)
     if queues := confining_queues(services):
         wanted.job = with_defaults(services, wanted.job, only=("queue",))
     # `definition_of` checks the queues of follow-up jobs.
-    require_queue(own(wanted.job.queue or "default"))
+    require_queue(with_tenant(wanted.job.queue or "default"))
     if not who.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
     require_below_count_limit("rules", name, table.by_name, ADDRESSES_MAX)
-    definition = definition_of(services, wanted.job, f"rule:{shown(name)}")
+    definition = definition_of(services, wanted.job, f"rule:{without_tenant(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
     is_confined = bool(who.queues) and not who.tenant
     options = Options(keys_per_queue=is_confined and wanted.job.key is not None, queues=queues)
     job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
     when = tuple(Condition(each.pointer, each.op, each.value) for each in wanted.when)
-    row = Rule(name, own(check_label(wanted.event, "/event")), job, when, who.tenant)
+    row = Rule(name, with_tenant(check_label(wanted.event, "/event")), job, when, who.tenant)
     if old is None or not _is_stored(services, old, row):
         if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
             row = replace(row, since_ms=old.began_ms)
@@ -146,17 +151,18 @@ def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
     if old is None:
         return
     queues = queues_in(read_stored(decrypted(services, old)).definition)
-    if old.tenant != who.tenant or not all(who.sees(own(queue)) for queue in queues):
+    if old.tenant != who.tenant or not all(who.sees(with_tenant(queue)) for queue in queues):
         raise ProblemError(
             "forbidden",
-            f"The rule {shown(name)!r} exists, and starts jobs in queues that this key is not for. "
+            f"The rule {without_tenant(name)!r} exists, and starts jobs in queues that this "
+            "key is not for. "
             "Give your rule another id, or ask an operator to delete the existing rule.",
         )
 
 
 @routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ONE)
 async def delete_rule(call: Call[None, Query]) -> None:
-    await propose(call.services, DeleteRule(own(call.path("name"))))
+    await propose(call.services, DeleteRule(with_tenant(call.path("name"))))
 
 
 # -- events --------------------------------------------------------------------------------------
@@ -192,9 +198,11 @@ async def start_jobs(
     who, body, groups, keys = WHO.get(), msgspec.Raw(payload), [], []
     try:
         for row in fitting:
-            WHO.set(starter("rule", row.name, row.tenant))
+            WHO.set(submitting_principal("rule", row.name, row.tenant))
             definition, options = read_stored(row)
-            request = request_of(definition, shown(event), body, f"rule:{shown(row.name)}")
+            request = request_of(
+                definition, without_tenant(event), body, f"rule:{without_tenant(row.name)}"
+            )
             report_missing_key(services, f"rule {row.name}", definition, request)
             request = with_defaults_within(services, request, options.queues)
             if options.keys_per_queue and request.unique_key is not None:
@@ -205,7 +213,8 @@ async def start_jobs(
             if not all(map(who.sees, (groups[-1].spec.queue, *follow_up_queues(groups[-1])))):
                 raise ProblemError(
                     "forbidden",
-                    f"Rule {shown(row.name)!r} would start a job for this event in a queue that "
+                    f"Rule {without_tenant(row.name)!r} would start a job for this event in "
+                    "a queue that "
                     "this key is not for. Nothing was sent. Use a key that includes the "
                     "rule's queues.",
                 )
@@ -253,7 +262,9 @@ async def _start_kept(services: Services, row: Rule, event: Event) -> list[str]:
     """Starts the rule's job for a retained event, at most once while the event is retained."""
     ttl_ms = max(event.expires_ms - services.raft.state.now_ms, 0) + KNOWN_LONGER_MS
     key = RequestKey(f"{KEY} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms)
-    return await start_jobs(services, [row], event.name, plain(services, event.payload), key)
+    return await start_jobs(
+        services, [row], event.name, decrypt_payload(services, event.payload), key
+    )
 
 
 def _is_about(row: Rule, event: str) -> bool:

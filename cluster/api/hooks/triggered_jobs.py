@@ -11,7 +11,7 @@ import msgspec
 from msgspec import UNSET, Raw, Struct
 
 from cluster.actors.payloads.command_encryption import opened_row
-from cluster.actors.payloads.encryption_envelopes import literal
+from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal, prefix_of
 from cluster.api.access.role_permissions import ROLES
@@ -20,7 +20,7 @@ from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import extras_of
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import group_alone
 from cluster.api.jobs.write_route_helpers import RequestKey, earlier_result_if_full, submit
 from cluster.machine.command_results import Submitted
@@ -48,7 +48,7 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
     """Validates the job of a rule or hook and returns its JSON definition. `tag` is the tag that
     each job will get. Raises ProblemError if such a job could not be submitted."""
     if len(tag) > LABEL_CHARACTERS_MAX:
-        raise refuse(
+        raise validation_error(
             "/name",
             f"The name of this event rule or webhook is {len(tag) - LABEL_CHARACTERS_MAX} "
             f"characters too long for the tag that each job gets ({tag:.20}...). Choose a shorter "
@@ -56,7 +56,7 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
         )
     if len(job.tags or ()) >= TAGS_MAX:
         detail = f"Give at most {TAGS_MAX - 1} tags, because each job also gets the tag {tag}."
-        raise refuse("/job/tags", detail)
+        raise validation_error("/job/tags", detail)
     request = _request(job, b"null")
     request.unique_key = None if job.key is None else "any"
     require_rules(request, "/job")
@@ -77,11 +77,13 @@ def _require_readable(definition: bytes) -> None:
     """Refuses a job definition that cannot be parsed. The payloads of follow-up jobs are stored
     unparsed, but clients parse them in every list."""
     if is_too_deep(definition):
-        raise refuse("/job", f"The job is nested too deeply. {NESTED_MAX} levels are allowed.")
+        raise validation_error(
+            "/job", f"The job is nested too deeply. {NESTED_MAX} levels are allowed."
+        )
     try:
         msgspec.json.decode(definition)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise refuse(
+        raise validation_error(
             "/job",
             f"The payload of a follow-up job has a value that JSON clients cannot read ({error}). "
             "Send that value as a string.",
@@ -157,7 +159,7 @@ async def start(
         return answered
 
 
-def starter(kind: str, name: str, tenant: str) -> Principal:
+def submitting_principal(kind: str, name: str, tenant: str) -> Principal:
     """Returns the principal that submits a rule's or hook's jobs. It may use all queues of its
     tenant."""
     prefix = prefix_of(tenant)
@@ -205,7 +207,7 @@ def stored_form(services: Services, definition: bytes, options: Options, needs: 
     if options != Options():
         require_level(services.raft.feature_level, ISOLATION, needs)
         definition = encode_json({**_fields(definition), OPTIONS: options})
-    return literal(definition)
+    return escape_plaintext(definition)
 
 
 def decrypted(services: Services, row: Row) -> Row:

@@ -14,13 +14,13 @@ from typing import Any
 
 from aiohttp import web
 
-from cluster.actors.payloads.encryption_envelopes import MARK, literal
+from cluster.actors.payloads.encryption_envelopes import MARK, escape_plaintext
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.secrets import secret_value
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import (
     BODY_BYTES_MAX,
     KEPT,
@@ -49,15 +49,15 @@ from cluster.api.hooks.triggered_jobs import (
     request_of,
     shown_job,
     start,
-    starter,
     stored_form,
+    submitting_principal,
 )
 from cluster.api.hooks.webhook_body_parsing import decompressed, repaired_text
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import extras_of
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import group_alone
 from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
@@ -103,10 +103,10 @@ class Counters(dict[str, Counts]):
 
 
 def _answer(call: Call[Any, Any], row: Hook) -> HookView:
-    counts = call.kept(Counters).get(row.name) or Counts()
+    counts = call.singleton(Counters).get(row.name) or Counts()
     job, options = shown_job(decrypted(call.services, row))
     return HookView(
-        shown(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
+        without_tenant(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
         len(row.secrets) > 1, counts.refused, counts.refusal, row.version,
         time_field(row.changed_ms), options.deduplicate_by, options.headers, counts.ignored,
         counts.ignored_reason, counts.repeated,
@@ -126,18 +126,18 @@ async def get_hook(call: Call[None, ReadQuery]) -> HookView:
 
 @routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ONE)
 async def put_hook(call: Call[HookRequest, Query]) -> HookView:
-    wanted, name, services = call.body, own(call.path("name")), call.services
+    wanted, name, services = call.body, with_tenant(call.path("name")), call.services
     table = hooks(services.raft.state)
     require_below_count_limit("hooks", name, table.by_name, ADDRESSES_MAX)
     given = [each for each in (wanted.secret, wanted.old_secret) if each is not None]
-    definition = definition_of(services, wanted.job, f"hook:{shown(name)}")
+    definition = definition_of(services, wanted.job, f"hook:{without_tenant(name)}")
     options = Options(wanted.deduplicate_by, wanted.headers)
     job = stored_form(services, definition, options, "`deduplicate_by` and `headers` need")
     secrets = tuple(OWN_REFERENCE.sub(_owned, each) for each in given)
     row = Hook(name, wanted.sender, secrets, job, tuple(wanted.events), WHO.get().tenant)
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:
-            raise refuse(
+            raise validation_error(
                 "/secret",
                 f"The webhook's secret has {len(secret):,} characters after the tenant's name is "
                 f"added to each secret://name, and {SECRET_CHARACTERS_MAX:,} are allowed. Shorten "
@@ -145,15 +145,15 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
             )
         _resolve_secret(call, secret)
     await propose(services, PutHook(row))
-    call.kept(Counters).pop(name, None)
+    call.singleton(Counters).pop(name, None)
     return _answer(call, named_row(call, table))
 
 
 @routes.add("DELETE", summary="Delete a hook", need=OPERATE_TENANT, **ONE)
 async def delete_hook(call: Call[None, Query]) -> None:
-    name = own(call.path("name"))
+    name = with_tenant(call.path("name"))
     await propose(call.services, DeleteHook(name))
-    call.kept(Counters).pop(name, None)
+    call.singleton(Counters).pop(name, None)
 
 
 def _count_refusal(request: web.Request, problem: ProblemError) -> None:
@@ -184,13 +184,15 @@ async def deliver(call: Call[None, Query]) -> web.Response:
         received, delivery, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
     else:
         received, delivery, data = _verified(call, row.sender, secrets)
-    counts = call.kept(Counters).of(name)
+    counts = call.singleton(Counters).of(name)
     if reason := _reason_to_ignore(row, delivery, data):
         answer = _ignored(counts, reason, challenge=delivery.challenge)
     else:
-        WHO.set(starter("hook", row.name, row.tenant))
+        WHO.set(submitting_principal("hook", row.name, row.tenant))
         answer = await _start(services, row, received, delivery, counts)
-    return web.Response() if delivery.empty_reply else respond(literal(encode_json(answer)))
+    return (
+        web.Response() if delivery.empty_reply else respond(escape_plaintext(encode_json(answer)))
+    )
 
 
 def _verified(
@@ -246,7 +248,7 @@ async def _start(
     definition, options = read_stored(row)
     headers = documented_headers(row.sender, received) if options.headers else None
     request = request_of(
-        definition, delivery.event, received.data, f"hook:{shown(row.name)}", headers
+        definition, delivery.event, received.data, f"hook:{without_tenant(row.name)}", headers
     )
     lacks_key = report_missing_key(services, f"hook {row.name}", definition, request)
     delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id
@@ -308,4 +310,4 @@ def _resolve_secret(call: Call[Any, Any], secret: str) -> str:
 
 def _owned(found: Any) -> str:
     """Adds the caller's tenant prefix to a `secret://` reference, which binds it to that tenant."""
-    return f"secret://{own(found[1])}"
+    return f"secret://{with_tenant(found[1])}"

@@ -29,14 +29,14 @@ HANDLER_ARGS: dict[str, Any] = {
 }
 
 
-class Malformed:
+class MalformedRequestLog:
     """Counts malformed requests. Each kind is logged once, as probes arrive every few seconds."""
 
     def __init__(self) -> None:
         self.total = 0
         self._logged: set[type] = set()
 
-    def met(self, sender: str | None, error: HttpProcessingError | UnicodeError) -> None:
+    def record(self, sender: str | None, error: HttpProcessingError | UnicodeError) -> None:
         self.total += 1
         if type(error) not in self._logged:
             self._logged.add(type(error))
@@ -56,7 +56,7 @@ class Malformed:
 class FastPath(Protocol):
     """A fast path that can take over a connection for certain requests."""
 
-    def suits(self, received: bytes) -> bool:
+    def is_simple_request(self, received: bytes) -> bool:
         """Returns whether these bytes start a request that the fast path can serve."""
 
     def take_over(self, transport: asyncio.Transport, received: bytes) -> None:
@@ -82,7 +82,7 @@ class Connection(web.RequestHandler):
     def __init__(
         self,
         server: web.Server,
-        malformed: Malformed,
+        malformed: MalformedRequestLog,
         shortcut: FastPath | None = None,
         stays_for: int = 0,
     ) -> None:
@@ -110,7 +110,12 @@ class Connection(web.RequestHandler):
     def _hands_over(self, shortcut: FastPath, data: bytes) -> bool:
         left_bytes = self._left_bytes
         waits = self._waiter is not None and not (self._messages or self._close)
-        suits = left_bytes == 0 and waits and self._current_request is None and shortcut.suits(data)
+        suits = (
+            left_bytes == 0
+            and waits
+            and self._current_request is None
+            and shortcut.is_simple_request(data)
+        )
         if suits and self._stays_for:
             self._stays_for -= 1
         elif suits:
@@ -195,7 +200,7 @@ class Connection(web.RequestHandler):
         # aiohttp quotes an invalid header in its error, and raises UnicodeError for some bytes.
         if not isinstance(exc, (HttpProcessingError, UnicodeError)):
             return super().handle_error(request, status, exc, message)
-        self._malformed.met(request.remote, exc)
+        self._malformed.record(request.remote, exc)
         detail = (message or "these bytes are not a valid HTTP request").strip()
         answer = ProblemError("bad_request", detail).response(request)
         answer.force_close()

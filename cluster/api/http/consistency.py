@@ -34,7 +34,7 @@ _CODES = {
 }
 
 
-async def confirm(services: Services, message: str = NO_LINEARIZABLE_READ) -> None:
+async def read_barrier(services: Services, message: str = NO_LINEARIZABLE_READ) -> None:
     """Wait until this node has applied all that was acknowledged before this call.
 
     Raises no_quorum, not_ready or overloaded, at the latest after CONFIRM_MS. The error's text is
@@ -49,9 +49,9 @@ def _problem(error: ReadError, detail: str) -> ProblemError:
     return ProblemError(_CODES.get(error.reason, "no_quorum"), detail)
 
 
-async def prove(proof: LeadershipProof) -> None:
+async def confirm_leadership(proof: LeadershipProof) -> None:
     """Confirms that this node is the leader. Raises NotLeader if it is not, or the errors of
-    `confirm` if no majority responds."""
+    `read_barrier` if no majority responds."""
     try:
         await proof.confirm()
     except ReadError as error:
@@ -73,9 +73,9 @@ async def of_leader(proof: LeadershipProof, answer: Callable[[], Awaitable[T]]) 
         problem = problem_of(error)
         # A 5xx error says nothing about the replicated state, so it needs no confirmation.
         if problem is not None and KINDS[problem.code].status < 500:
-            await prove(proof)
+            await confirm_leadership(proof)
         raise
     # A transfer can end the leadership between the commit of a write and its response.
     if not (proof.is_given or proof.has_committed_in_epoch):
-        await prove(proof)
+        await confirm_leadership(proof)
     return answered

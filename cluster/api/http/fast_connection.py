@@ -17,10 +17,10 @@ from cluster.api.http.connection_timeouts import KEEP_ALIVE_S, SILENT_S
 from cluster.api.http.minimal_http import (
     HEAD_BYTES_MAX,
     HEAD_END,
-    Head,
-    Wait,
-    plain_head,
-    plain_wait,
+    SubmissionHead,
+    WaitRequest,
+    parse_submission_head,
+    parse_wait_head,
 )
 
 CHECK_INTERVAL_S = 15.0
@@ -32,18 +32,20 @@ class FastRequestHandler(Protocol):
 
     body_bytes_max: int  # Larger bodies go straight to the ordinary server.
 
-    def take(self, head: Head, body: bytes, answer: Callable[[bytes | None], None]) -> bool:
+    def try_submit(
+        self, head: SubmissionHead, body: bytes, answer: Callable[[bytes | None], None]
+    ) -> bool:
         """Starts a submission. Returns False if the ordinary server must handle it. Otherwise
         `answer` is later called with the response, or with None if nothing was submitted and the
         ordinary server must take over."""
 
-    def wait(self, request: Wait, answer: Callable[[bytes | None], None]) -> bool:
-        """Starts waiting for a job. The result and `answer` work as in `take`."""
+    def try_wait(self, request: WaitRequest, answer: Callable[[bytes | None], None]) -> bool:
+        """Starts waiting for a job. The result and `answer` work as in `try_submit`."""
 
-    def left(self, answer: Callable[[bytes | None], None]) -> None:
+    def on_disconnect(self, answer: Callable[[bytes | None], None]) -> None:
         """Handles the disconnect of the client that was waiting for `answer`."""
 
-    def pass_on(
+    def hand_over(
         self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
     ) -> None:
         """Hands the connection to the ordinary server until the next simple request. With
@@ -94,7 +96,7 @@ class FastConnection(asyncio.Protocol):
         self._fast_connections = connections
         self._transport: asyncio.Transport | None = None
         self._received = b""  # unanswered bytes, including the current request
-        self._length = 0  # the length of the current request, or 0
+        self._request_length = 0  # the length of the current request, or 0
         self._is_write_paused = False
         self._is_closing = False
         self._idle_checks = 0  # consecutive checks without data
@@ -108,14 +110,14 @@ class FastConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
         self._fast_connections.discard(self)
-        if self._length:
-            self._handler.left(self._answer)
+        if self._request_length:
+            self._handler.on_disconnect(self._respond)
 
     def data_received(self, data: bytes) -> None:
         self._idle_checks = 0
         self._received = self._received + data if self._received else data
-        if not self._length and not self._is_write_paused:
-            self._next()
+        if not self._request_length and not self._is_write_paused:
+            self._start_request()
         elif len(self._received) > self._handler.body_bytes_max and self._transport is not None:
             self._transport.pause_reading()  # backpressure for pipelined requests
 
@@ -124,23 +126,23 @@ class FastConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_write_paused = False
-        if self._received and not self._length:
-            self._next()
+        if self._received and not self._request_length:
+            self._start_request()
 
     # -- requests --------------------------------------------------------------------------------
 
-    def _next(self) -> None:
+    def _start_request(self) -> None:
         """Starts the first request in the buffer, or returns if its body is incomplete."""
         received = self._received
         end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
         if end > 0 and received[0] == _GET:
-            self._length = end + len(HEAD_END)
-            request = plain_wait(received[:end])
-            if request is None or not self._handler.wait(request, self._answer):
-                self._length = 0
+            self._request_length = end + len(HEAD_END)
+            request = parse_wait_head(received[:end])
+            if request is None or not self._handler.try_wait(request, self._respond):
+                self._request_length = 0
                 self._hand_over(is_refused=request is not None)
             return
-        head = plain_head(received[:end]) if end > 0 else None
+        head = parse_submission_head(received[:end]) if end > 0 else None
         if head is None or head.length > self._handler.body_bytes_max:
             self._hand_over()
             return
@@ -148,13 +150,13 @@ class FastConnection(asyncio.Protocol):
         stop = start + head.length
         if len(received) < stop:
             return
-        self._length = stop
-        if not self._handler.take(head, received[start:stop], self._answer):
-            self._length = 0
+        self._request_length = stop
+        if not self._handler.try_submit(head, received[start:stop], self._respond):
+            self._request_length = 0
             self._hand_over(is_refused=True)
 
-    def _answer(self, answer: bytes | None) -> None:
-        length, self._length = self._length, 0
+    def _respond(self, answer: bytes | None) -> None:
+        length, self._request_length = self._request_length, 0
         transport = self._transport
         if transport is None or transport.is_closing():
             return
@@ -168,7 +170,7 @@ class FastConnection(asyncio.Protocol):
         elif self._received:
             transport.resume_reading()
             if not self._is_write_paused:
-                self._next()
+                self._start_request()
 
     def _hand_over(self, *, is_refused: bool = False) -> None:
         transport, received = self._transport, self._received
@@ -176,14 +178,14 @@ class FastConnection(asyncio.Protocol):
         self._transport, self._received = None, b""
         self._fast_connections.discard(self)
         transport.resume_reading()
-        self._handler.pass_on(transport, received, is_refused=is_refused)
+        self._handler.hand_over(transport, received, is_refused=is_refused)
 
     # -- the end ---------------------------------------------------------------------------------
 
     def close(self) -> None:
         """Closes the connection, after answering the current request if there is one."""
         self._is_closing = True
-        if not self._length and self._transport is not None:
+        if not self._request_length and self._transport is not None:
             self._transport.close()
 
     def close_if_idle(self) -> None:
@@ -192,5 +194,5 @@ class FastConnection(asyncio.Protocol):
         self._idle_checks += 1
         timeout_s = SILENT_S if self._received else KEEP_ALIVE_S
         is_over = (self._idle_checks - 1) * CHECK_INTERVAL_S >= timeout_s
-        if is_over and not self._length and self._transport is not None:
+        if is_over and not self._request_length and self._transport is not None:
             self._transport.close()

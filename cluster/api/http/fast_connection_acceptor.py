@@ -21,30 +21,30 @@ from cluster.actors.services_for_api import NotLeader, Services
 from cluster.api.access.principals import WHO, Keyring, Principal
 from cluster.api.access.queue_scope import request_key_of
 from cluster.api.access.quota_enforcement import SubmissionQuotas
-from cluster.api.access.response_decryption import plain as opened
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.endpoint_framework import JSON_HEADERS
 from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
-from cluster.api.http.connection_timeouts import Connection, Malformed
+from cluster.api.http.connection_timeouts import Connection, MalformedRequestLog
 from cluster.api.http.cross_site_protection import Origins
 from cluster.api.http.fast_connection import FastConnection, FastConnections
 from cluster.api.http.fast_result_waits import JobWaits
 from cluster.api.http.minimal_http import (
     BACKLOG,
-    BATCH,
+    BATCH_PATH,
     HEAD_BYTES_MAX,
     HEAD_END,
-    LONE,
-    Head,
-    Wait,
+    JOBS_PATH,
+    SubmissionHead,
+    WaitRequest,
     common_headers,
-    json_answer,
-    plain_head,
-    plain_wait,
+    http_response,
+    json_response,
+    parse_submission_head,
+    parse_wait_head,
 )
-from cluster.api.http.minimal_http import answer as plain
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.http.tls import ServerCertificate
-from cluster.api.jobs.admission import problem_with
+from cluster.api.jobs.admission import admission_error
 from cluster.api.jobs.declared_task_defaults import has_declarations
 from cluster.api.jobs.fast_submission import (
     FastSubmission,
@@ -53,9 +53,9 @@ from cluster.api.jobs.fast_submission import (
     submit_fast,
 )
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
-from cluster.api.jobs.lookup_and_listing import answer_of, plain_answer
+from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response
 from cluster.api.jobs.many.batch_submission import accepted
-from cluster.api.jobs.validated_options_cache import Plans
+from cluster.api.jobs.validated_options_cache import PlanCache
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected, Submitted
@@ -68,7 +68,7 @@ log = logging.getLogger("quorate.api")
 REQUESTS_AFTER_REFUSAL = 32
 
 Reply = Callable[[bytes | None], None]
-_POST_BATCH = f"POST {BATCH}"
+_POST_BATCH = f"POST {BATCH_PATH}"
 Outcome = Submitted | Rejected
 
 
@@ -81,7 +81,7 @@ DIAGNOSTIC_REQUESTS = (
 )
 REFUSED_CONNECTION_TIMEOUT_S = 5.0
 
-PassOn = Callable[[asyncio.Transport, bytes], None]
+HandOver = Callable[[asyncio.Transport, bytes], None]
 
 
 class Acceptor:
@@ -98,16 +98,16 @@ class Acceptor:
         self._server = server
         self._keyring = Keyring.of(services)
         self._origins = Origins(services.settings)
-        self._submissions = submissions or SubmissionQuotas()
+        self._rate_limits = submissions or SubmissionQuotas()
         self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
-        self._plans = Plans(services)
+        self._plans = PlanCache(services)
         self.waits = JobWaits(services, self._keyring)
         self._fast_connections = FastConnections()
         self._listener: asyncio.Server | None = None
-        self._late: set[asyncio.Task[None]] = set()
+        self._history_lookups: set[asyncio.Task[None]] = set()
         self.port = 0  # the bound port, known after `open`
         self.submitted_total = 0
-        self._malformed = Malformed()
+        self._malformed = MalformedRequestLog()
         services.metrics.add_gauges(lambda: {"quorate_http_malformed": self._malformed.total})
 
     async def open(self, host: str, port: int, tls: ServerCertificate | None = None) -> None:
@@ -130,7 +130,7 @@ class Acceptor:
             else Connection(self._server, self._malformed)
         )
         return NewConnection(
-            self._services.vitals, connection, self._connections_full, self.pass_on
+            self._services.vitals, connection, self._connections_full, self.hand_over
         )
 
     def _connections_full(self) -> bytes:
@@ -156,7 +156,7 @@ class Acceptor:
 
     # -- what fast connections ask ------------------------------------------------------------
 
-    def pass_on(
+    def hand_over(
         self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
     ) -> None:
         protocol = Connection(
@@ -166,13 +166,13 @@ class Acceptor:
         protocol.connection_made(transport)
         protocol.data_received(received)
 
-    def suits(self, received: bytes) -> bool:
+    def is_simple_request(self, received: bytes) -> bool:
         end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
         if end <= 0 or not self._services.settings.fast_paths:
             return False
-        head = plain_head(received[:end])
+        head = parse_submission_head(received[:end])
         if head is None:
-            return plain_wait(received[:end]) is not None
+            return parse_wait_head(received[:end]) is not None
         return head.length <= self.body_bytes_max
 
     def take_over(self, transport: asyncio.Transport, received: bytes) -> None:
@@ -181,15 +181,15 @@ class Acceptor:
         connection.connection_made(transport)
         connection.data_received(received)
 
-    def take(self, head: Head, body: bytes, reply: Reply) -> bool:
+    def try_submit(self, head: SubmissionHead, body: bytes, reply: Reply) -> bool:
         who = self._keyring.submitter(head.credential)
         if who is None:
             return False
         WHO.set(who)
         services = self._services
         try:
-            if head.request_key and (one := self._plans.read(who, head, body)) is not None:
-                return self._submit_one(who, head, body, one, reply)
+            if head.request_key and (planned := self._plans.read(who, head, body)) is not None:
+                return self._submit_planned(who, head, body, planned, reply)
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
             submission = read_fast_submission(
                 head, body, now_ms, services.settings, needs_given=declared
@@ -198,76 +198,78 @@ class Acceptor:
             return False  # The ordinary server hits the same error and reports it.
         return submission is not None and self._submit(who, submission, reply)
 
-    def wait(self, request: Wait, reply: Reply) -> bool:
-        return self._origins.answers_to(request.host) and self.waits.take(request, reply)
+    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
+        return self._origins.answers_to(request.host) and self.waits.try_wait(request, reply)
 
-    def left(self, reply: Reply) -> None:
+    def on_disconnect(self, reply: Reply) -> None:
         self.waits.forget(reply)
 
-    def _submit_one(
+    def _submit_planned(
         self,
         who: Principal,
-        head: Head,
+        head: SubmissionHead,
         body: bytes,
-        one: tuple[JobGroup, Sequence[Quota]],
+        planned: tuple[JobGroup, Sequence[Quota]],
         reply: Reply,
     ) -> bool:
         """Submits one job from a cached plan. If it raises or returns False, nothing was
         submitted."""
-        services, (group, quotas) = self._services, one
-        if not self._origins.answers_to(head.host) or problem_with(services, group.spec.queue, 1):
+        services, (group, quotas) = self._services, planned
+        if not self._origins.answers_to(head.host) or admission_error(
+            services, group.spec.queue, 1
+        ):
             return False
-        self._submissions.require(services, who, head.length)
+        self._rate_limits.require(services, who, head.length)
         key, fingerprint = request_key_of(head.request_key), fingerprint_of(_POST_BATCH, body)
         command = SubmitJobs([group], key, fingerprint, head.key_ttl_ms(self._key_ttl_max_s))
-        if quotas and not services.under_way.try_reserve(quotas):
+        if quotas and not services.quota_reservations.try_reserve(quotas):
             return False
         try:
-            future = services.submissions.submit_alone(command)
+            future = services.submissions.submit_command(command)
         except BaseException:
-            services.under_way.end(quotas)
+            services.quota_reservations.end(quotas)
             raise
-        self._submissions.record_usage(who, head.length)
+        self._rate_limits.record_usage(who, head.length)
         self.submitted_total += 1
-        future.add_done_callback(partial(self._one_done, who, head, quotas, reply))
+        future.add_done_callback(partial(self._respond_with_id, who, head, quotas, reply))
         return True
 
-    def _one_done(
+    def _respond_with_id(
         self,
         who: Principal,
-        head: Head,
+        head: SubmissionHead,
         quotas: Sequence[Quota],
         reply: Reply,
         future: asyncio.Future[Any],
     ) -> None:
         if quotas:
-            self._services.under_way.end(quotas)
+            self._services.quota_reservations.end(quotas)
         result = future.exception() or future.result()
         if type(result) is not Submitted or result.replayed or head.is_minimal:
-            self._done(who, head, reply, future)
+            self._respond(who, head, reply, future)
             return
         raft = self._services.raft
         fields = common_headers(raft.applied_index, raft.leader_http)
-        reply(json_answer(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
+        reply(json_response(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
 
     def _submit(self, who: Principal, submission: FastSubmission, reply: Reply) -> bool:
         if not self._origins.answers_to(submission.head.host):
             return False
         try:
-            self._submissions.require(self._services, who, submission.size)
+            self._rate_limits.require(self._services, who, submission.size)
             if submission.given is not None and not fill_defaults(self._services, submission):
                 return False
             future = submit_fast(self._services, submission)
         except Exception:
             # Nothing was submitted. The ordinary server rejects it or waits for quota.
             return False
-        self._submissions.record_usage(who, submission.size)
+        self._rate_limits.record_usage(who, submission.size)
         self.submitted_total += 1
-        future.add_done_callback(partial(self._done, who, submission.head, reply))
+        future.add_done_callback(partial(self._respond, who, submission.head, reply))
         return True
 
-    def _done(
-        self, who: Principal, head: Head, reply: Reply, future: asyncio.Future[Outcome]
+    def _respond(
+        self, who: Principal, head: SubmissionHead, reply: Reply, future: asyncio.Future[Outcome]
     ) -> None:
         error = future.exception()
         if isinstance(error, NotLeader):
@@ -275,53 +277,55 @@ class Acceptor:
                 who, head, reply
             )  # Nothing was applied, so the new leader can take it.
         elif error is not None:
-            reply(self._failed(error, head.path))
+            reply(self._error_response(error, head.path))
         else:
             result = future.result()
             if isinstance(result, Rejected):
                 reply(self._problem(refusal(result), head.path))
-            elif head.path == LONE:
-                self._created(reply, result.first)
+            elif head.path == JOBS_PATH:
+                self._respond_with_job(reply, result.first)
             elif result.replayed:
                 self._pass_to_server(
                     who, head, reply
                 )  # It looks up what was accepted the first time.
             else:
                 headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
-                reply(plain(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
+                reply(http_response(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
 
-    def _pass_to_server(self, who: Principal, head: Head, reply: Reply) -> None:
+    def _pass_to_server(self, who: Principal, head: SubmissionHead, reply: Reply) -> None:
         """Passes a request to the ordinary server and undoes its count, as it is counted again."""
-        self._submissions.take_back(who, head.length)
+        self._rate_limits.refund(who, head.length)
         reply(None)
 
-    def _created(self, reply: Reply, job_id: int) -> None:
-        found = plain_answer(self._services, job_id)
+    def _respond_with_job(self, reply: Reply, job_id: int) -> None:
+        found = live_job_response(self._services, job_id)
         if found is None:
-            task = asyncio.create_task(self._created_late(reply, job_id))
-            self._late.add(task)
-            task.add_done_callback(self._late.discard)
+            task = asyncio.create_task(self._respond_from_history(reply, job_id))
+            self._history_lookups.add(task)
+            task.add_done_callback(self._history_lookups.discard)
             return
         reply(self._render(job_id, encode_json(found)))
 
-    async def _created_late(self, reply: Reply, job_id: int) -> None:
+    async def _respond_from_history(self, reply: Reply, job_id: int) -> None:
         """Responds for a job that has already ended and must be read from the history."""
         try:
-            reply(self._render(job_id, encode_json(await answer_of(self._services, job_id))))
+            reply(
+                self._render(job_id, encode_json(await fetch_job_response(self._services, job_id)))
+            )
         except (
             NotInLocalHistoryError,
             HistoryError,
         ):  # The job was accepted, even if it cannot be shown.
-            reply(self._failed(outcome_unknown()))
+            reply(self._error_response(outcome_unknown()))
         except Exception as error:
-            reply(self._failed(error))
+            reply(self._error_response(error))
 
     def _render(self, job_id: int, body: bytes) -> bytes:
-        body = opened(self._services, body)
-        headers = {**JSON_HEADERS, "Location": f"{LONE}/{job_id}"}
-        return plain(201, headers, self._common_headers(), body)
+        body = decrypt_payload(self._services, body)
+        headers = {**JSON_HEADERS, "Location": f"{JOBS_PATH}/{job_id}"}
+        return http_response(201, headers, self._common_headers(), body)
 
-    def _failed(self, error: BaseException, path: str = LONE) -> bytes:
+    def _error_response(self, error: BaseException, path: str = JOBS_PATH) -> bytes:
         problem = problem_of(error)
         if problem is None:
             log.error("the request POST %s failed with an internal error", path, exc_info=error)
@@ -330,9 +334,9 @@ class Acceptor:
             )
         return self._problem(problem, path)
 
-    def _problem(self, problem: ProblemError, path: str = LONE) -> bytes:
+    def _problem(self, problem: ProblemError, path: str = JOBS_PATH) -> bytes:
         status, headers, body = problem.parts(path)
-        return plain(status, headers, self._common_headers(), body)
+        return http_response(status, headers, self._common_headers(), body)
 
     def _common_headers(self) -> bytes:
         return common_headers(self._services.raft.applied_index, self._services.raft.leader_http)
@@ -341,7 +345,7 @@ class Acceptor:
 class Files(Protocol):
     """Tracks how many file descriptors are in use."""
 
-    def opened(self, number: int) -> bool:
+    def note_descriptor(self, number: int) -> bool:
         """Records that a connection got this descriptor. Returns False if too few are left."""
 
 
@@ -354,19 +358,23 @@ class NewConnection(asyncio.Protocol):
     """
 
     def __init__(
-        self, files: Files, inside: asyncio.Protocol, refusal: Callable[[], bytes], pass_on: PassOn
+        self,
+        files: Files,
+        inside: asyncio.Protocol,
+        refusal: Callable[[], bytes],
+        hand_over: HandOver,
     ) -> None:
         self._files = files
         self._inside = inside
         self._refusal = refusal
-        self._pass_on = pass_on
+        self._hand_over = hand_over
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         plain = cast(asyncio.Transport, transport)
-        if self._files.opened(transport.get_extra_info("socket").fileno()):
+        if self._files.note_descriptor(transport.get_extra_info("socket").fileno()):
             following: asyncio.Protocol = self._inside
         else:
-            following = _Refused(self._refusal, self._pass_on)
+            following = _Refused(self._refusal, self._hand_over)
         plain.set_protocol(following)
         following.connection_made(transport)
 
@@ -375,9 +383,9 @@ class _Refused(asyncio.Protocol):
     """Rejects a connection after its request arrives. An earlier response would look like a broken
     connection to the client. Diagnostic requests are still served."""
 
-    def __init__(self, refusal: Callable[[], bytes], pass_on: PassOn) -> None:
+    def __init__(self, refusal: Callable[[], bytes], hand_over: HandOver) -> None:
         self._refusal = refusal
-        self._pass_on = pass_on
+        self._hand_over = hand_over
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -391,7 +399,7 @@ class _Refused(asyncio.Protocol):
         transport = self._transport
         assert transport is not None
         if data.startswith(DIAGNOSTIC_REQUESTS):
-            self._pass_on(transport, data)
+            self._hand_over(transport, data)
         elif not transport.is_closing():
             transport.write(self._refusal())
             transport.close()

@@ -13,12 +13,11 @@ from collections.abc import Callable
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import CHECK_INTERVAL_S
 from cluster.api.access.principals import WHO, Keyring, Principal
-from cluster.api.access.response_decryption import AT_ONCE_BYTES
-from cluster.api.access.response_decryption import plain as opened
+from cluster.api.access.response_decryption import AT_ONCE_BYTES, decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.http.minimal_http import Wait, common_headers, json_answer
+from cluster.api.http.minimal_http import WaitRequest, common_headers, json_response
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.lookup_and_listing import answer, find_in_memory
+from cluster.api.jobs.lookup_and_listing import find_in_memory, job_response
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.views import JobView
 
@@ -35,23 +34,23 @@ class JobWaits:
     def __init__(self, services: Services, keyring: Keyring) -> None:
         self._services = services
         self._keyring = keyring
-        self._waiting: dict[Reply, _Waiting] = {}
+        self._waiting: dict[Reply, _LongPoll] = {}
         self._check: asyncio.TimerHandle | None = None
         self.answered_total = 0
 
-    def take(self, request: Wait, reply: Reply) -> bool:
+    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
         """Returns False, without calling `reply`, if the ordinary server has to answer."""
-        services, who = self._services, self._reader(request.credential)
+        services, who = self._services, self._authorized_reader(request.credential)
         if who is None or not services.raft.is_leader:
             return False
         loop, job_id = asyncio.get_running_loop(), request.job_id
         job = services.raft.state.tables.jobs.get(job_id) if request.seconds else None
         if job is None:
-            loop.call_soon(self._answer, request, reply)
+            loop.call_soon(self._respond, request, reply)
             return True
         if not who.sees(job.kind.spec.queue):
             return False
-        waiting = self._waiting[reply] = _Waiting(self, request, reply, loop)
+        waiting = self._waiting[reply] = _LongPoll(self, request, reply, loop)
         services.waiters.watch(job_id, waiting)
         if self._check is None:
             self._check = loop.call_later(CHECK_INTERVAL_S, self._check_all)
@@ -67,11 +66,11 @@ class JobWaits:
             if waiting.timer is not None:
                 waiting.timer.cancel()
 
-    def end(self, waiting: _Waiting) -> None:
+    def end(self, waiting: _LongPoll) -> None:
         """Answers with the job as it is now, unless the request is over already."""
         if self._waiting.get(waiting.reply) is waiting:
             self.forget(waiting.reply)
-            self._answer(waiting.request, waiting.reply)
+            self._respond(waiting.request, waiting.reply)
 
     def close(self) -> None:
         """Ends all waits early, so that their clients ask another node."""
@@ -86,18 +85,18 @@ class JobWaits:
         self._check = loop.call_later(CHECK_INTERVAL_S, self._check_all) if self._waiting else None
         next_check_at = loop.time() + CHECK_INTERVAL_S
         for waiting in list(self._waiting.values()):
-            if self._reader(waiting.request.credential) is None:
+            if self._authorized_reader(waiting.request.credential) is None:
                 self.end(waiting)  # The ordinary server then refuses the key.
             elif waiting.ends_at <= next_check_at and waiting.timer is None:
                 waiting.start_timer()
 
-    def _reader(self, credential: str) -> Principal | None:
+    def _authorized_reader(self, credential: str) -> Principal | None:
         who = self._keyring.holder(credential)
         if who is None or who.is_foreign:
             return None
         return who if who.sees_payloads and who.may(READ_QUEUE) else None
 
-    def _answer(self, request: Wait, reply: Reply) -> None:
+    def _respond(self, request: WaitRequest, reply: Reply) -> None:
         try:
             rendered = self._render(request)
         except Exception:
@@ -109,20 +108,20 @@ class JobWaits:
             rendered = None
         reply(rendered)
 
-    def _render(self, request: Wait) -> bytes | None:
-        services, who = self._services, self._reader(request.credential)
+    def _render(self, request: WaitRequest) -> bytes | None:
+        services, who = self._services, self._authorized_reader(request.credential)
         view = find_in_memory(services, request.job_id)
         if who is None or view is None or not who.sees(view.spec.queue) or _is_large(view):
             return None
         WHO.set(who)
-        body = opened(services, encode_json(answer(services, view)))
+        body = decrypt_payload(services, encode_json(job_response(services, view)))
         raft = services.raft
         fields = common_headers(raft.applied_index, raft.leader_http)
         if version := wait_reasons.version(raft.state, request.job_id):
             fields += f'ETag: "{version}"\r\n'.encode()
         services.metrics.count_read("leader")
         self.answered_total += 1
-        return json_answer(b"200 OK", fields, body)
+        return json_response(b"200 OK", fields, body)
 
 
 def _is_large(view: JobView) -> bool:
@@ -132,15 +131,15 @@ def _is_large(view: JobView) -> bool:
     return size > AT_ONCE_BYTES and lifecycle.is_finished(view.state)
 
 
-class _Waiting:
+class _LongPoll:
     """One waiting request. It has the methods of a future that `Waiters` uses."""
 
-    __slots__ = ("_home", "_loop", "ends_at", "reply", "request", "timer")
+    __slots__ = ("_loop", "_owner", "ends_at", "reply", "request", "timer")
 
     def __init__(
-        self, home: JobWaits, request: Wait, reply: Reply, loop: asyncio.AbstractEventLoop
+        self, owner: JobWaits, request: WaitRequest, reply: Reply, loop: asyncio.AbstractEventLoop
     ) -> None:
-        self._home = home
+        self._owner = owner
         self._loop = loop
         self.request = request
         self.reply = reply
@@ -148,11 +147,11 @@ class _Waiting:
         self.timer: asyncio.TimerHandle | None = None
 
     def start_timer(self) -> None:
-        self.timer = self._loop.call_at(self.ends_at, self._home.end, self)
+        self.timer = self._loop.call_at(self.ends_at, self._owner.end, self)
 
     def done(self) -> bool:
         return False
 
     def set_result(self, result: None, /) -> None:
         # Deferred by one loop iteration, because the history may not have the finished job yet.
-        self._loop.call_soon(self._home.end, self)
+        self._loop.call_soon(self._owner.end, self)

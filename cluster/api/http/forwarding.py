@@ -28,7 +28,7 @@ from cluster.api.endpoint_framework import (
 )
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
 from cluster.api.http.client_disconnect import ClientLeftError, while_connected
-from cluster.api.http.consistency import LEVELS, confirm
+from cluster.api.http.consistency import LEVELS, read_barrier
 from cluster.api.http.tls import peer_context
 from cluster.api.jobs.finished_job_peer_lookup import (
     SAFE_METHODS,
@@ -69,7 +69,7 @@ class AnswerLostError(aiohttp.ClientError):
     """The connection broke after the request may have been received."""
 
 
-async def once(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
+async def disable_retry(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
     """Stops aiohttp from retrying PUT and DELETE when a keep-alive connection breaks. This is a
     client middleware. The retry could fail as `unknown` or `stale` although the first request
     succeeded."""
@@ -92,7 +92,7 @@ async def session_context(app: web.Application) -> AsyncIterator[None]:
         ),
         skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
         cookie_jar=aiohttp.DummyCookieJar(),
-        middlewares=(once,),
+        middlewares=(disable_retry,),
     )
     yield
     await app[SESSION].close()
@@ -174,7 +174,7 @@ class Forwarding:
     ) -> web.StreamResponse:
         """Serves a stale or linearizable read locally. The handler rejects an unknown level."""
         if level == "linearizable":
-            await confirm(self._services)
+            await read_barrier(self._services)
             await self._check_key(request)
         if level in LEVELS:
             self._services.metrics.count_read(level)

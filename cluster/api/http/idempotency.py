@@ -61,7 +61,7 @@ class Answers:
         self._kept: dict[str, _Answer] = {}  # the oldest first
         self._bytes = 0
 
-    async def once(
+    async def run_once(
         self,
         services: Services,
         request: web.Request,

@@ -47,8 +47,8 @@ _IGNORED = frozenset(
 )  # fmt: skip
 # With these headers, Content-Length does not tell where the request ends.
 _UNBOUNDED = frozenset((b"transfer-encoding", b"upgrade", b"expect"))
-LONE, BATCH = "/v1/jobs", "/v1/jobs/batch"
-_PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (LONE, BATCH)}
+JOBS_PATH, BATCH_PATH = "/v1/jobs", "/v1/jobs/batch"
+_PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (JOBS_PATH, BATCH_PATH)}
 # These differ from request to request. They are cut out, so that the rest of a client's heads is
 # always the same, and is parsed once.
 _cut_varying = re.compile(
@@ -61,14 +61,14 @@ _wait_line = re.compile(
 ).match
 
 
-class Head(NamedTuple):
+class SubmissionHead(NamedTuple):
     """The parsed head of a submission: body length, Host header, API key and path. For a batch it
     also has the idempotency key and whether the client prefers a minimal response."""
 
     length: int
     host: str
     credential: str = ""
-    path: str = LONE
+    path: str = JOBS_PATH
     is_minimal: bool = False
     key_ttl_s: int = 0  # the requested TTL of the idempotency key; 0 if not given
     request_key: str = ""
@@ -78,7 +78,7 @@ class Head(NamedTuple):
         return round(min(self.key_ttl_s or maximum_s, maximum_s) * 1000)
 
 
-class Wait(NamedTuple):
+class WaitRequest(NamedTuple):
     """A plain request for one job, which waits up to `seconds` for the job to end."""
 
     job_id: int
@@ -87,46 +87,47 @@ class Wait(NamedTuple):
     credential: str
 
 
-def plain_head(head: bytes) -> Head | None:
+def parse_submission_head(head: bytes) -> SubmissionHead | None:
     """Parses the head of a submission, without its final blank line. Returns None if not plain."""
     parts = _cut_varying(head)  # Each match gives a key or a length, and None for the other.
     if len(parts) == 7:
         first, key, length, second, other_key, other_length, third = parts
         key, length = key or other_key, length or other_length
-        found = _submission(first + second + third)
-        if found is None or key is None or length is None or found[2] != BATCH:
+        found = _parse_constant_part(first + second + third)
+        if found is None or key is None or length is None or found[2] != BATCH_PATH:
             return None
-        return Head(int(length), *found, key.decode())
+        return SubmissionHead(int(length), *found, key.decode())
     if len(parts) != 4 or parts[2] is None:
         return None
-    found = _submission(parts[0] + parts[3])
-    return None if found is None else Head(int(parts[2]), *found)
+    found = _parse_constant_part(parts[0] + parts[3])
+    return None if found is None else SubmissionHead(int(parts[2]), *found)
 
 
-def plain_wait(head: bytes) -> Wait | None:
+def parse_wait_head(head: bytes) -> WaitRequest | None:
     """Parses the head of `GET /v1/jobs/{id}`. Returns None if it is not plain."""
     line = _wait_line(head)
     if line is None:
         return None
-    seconds, found = float(line[2] or 0), _sender(head[line.end() :])
+    seconds, found = float(line[2] or 0), _parse_headers(head[line.end() :])
     if found is None or seconds > WAIT_SECONDS_MAX:
         return None
-    return Wait(int(line[1]), seconds, found[0], found[1])
+    return WaitRequest(int(line[1]), seconds, found[0], found[1])
 
 
 @lru_cache(maxsize=512)
-def _submission(head: bytes) -> tuple[str, str, str, bool, int] | None:
-    """Parses the parts of a head that do not vary: the `Head` fields from host to key_ttl_s."""
+def _parse_constant_part(head: bytes) -> tuple[str, str, str, bool, int] | None:
+    """Parses the parts of a head that do not vary: the `SubmissionHead` fields from host to
+    key_ttl_s."""
     first, _, lines = head.partition(b"\r\n")
     path = _PATHS.get(first)
-    found = None if path is None else _sender(lines)
+    found = None if path is None else _parse_headers(lines)
     return None if path is None or found is None else (*found[:2], path, *found[2:])
 
 
 @lru_cache(maxsize=512)
-def _sender(lines: bytes) -> tuple[str, str, bool, int] | None:
+def _parse_headers(lines: bytes) -> tuple[str, str, bool, int] | None:
     """Returns the host, the API key, whether a minimal answer is preferred, and
-    `Head.key_ttl_s`."""
+    `SubmissionHead.key_ttl_s`."""
     fields = _fields(lines.split(b"\r\n"))
     if fields is None or b"host" not in fields:
         return None
@@ -182,7 +183,7 @@ def date_now() -> bytes:
     return _date
 
 
-def answer(status: int, headers: Mapping[str, str], common: bytes, body: bytes) -> bytes:
+def http_response(status: int, headers: Mapping[str, str], common: bytes, body: bytes) -> bytes:
     """Builds a complete HTTP response. `common` has the headers that every response carries."""
     lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
     return (
@@ -191,7 +192,7 @@ def answer(status: int, headers: Mapping[str, str], common: bytes, body: bytes) 
     ) % (_STATUS[status], lines.encode(), common, len(body), date_now(), _SERVER, body)
 
 
-def json_answer(status: bytes, fields: bytes, body: bytes) -> bytes:
+def json_response(status: bytes, fields: bytes, body: bytes) -> bytes:
     """Builds a complete JSON response from header lines that are already encoded."""
     return (
         b"HTTP/1.1 %b\r\nContent-Type: application/json\r\n%bContent-Length: %d\r\nDate: %b\r\n"

@@ -35,7 +35,7 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
     if len(values) < len(query):  # Otherwise only the first of several values would count.
         for name, value in query.items():
             if name not in lists and value != values[name]:
-                raise _wrong(
+                raise _invalid_parameter(
                     "this query parameter is given with two values, and takes one: give it only "
                     "once",
                     f"/{name}",
@@ -44,12 +44,12 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
         try:
             values[name] = readers[name](query[name])
         except ValueError as error:
-            raise _wrong(str(error), f"/{name}") from None
+            raise _invalid_parameter(str(error), f"/{name}") from None
     try:
         return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
         pointer, text = pointer_of(error, kind)
-        raise _wrong(text, pointer) from None
+        raise _invalid_parameter(text, pointer) from None
 
 
 def check_places(found: Mapping[str, str], kinds: Mapping[str, Any]) -> None:
@@ -64,7 +64,7 @@ def check_places(found: Mapping[str, str], kinds: Mapping[str, Any]) -> None:
             ) from None
 
 
-def _wrong(text: str, pointer: str) -> ProblemError:
+def _invalid_parameter(text: str, pointer: str) -> ProblemError:
     return ProblemError("validation", f"query parameter: {text}", pointer=pointer)
 
 

@@ -76,7 +76,7 @@ def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, s
     msgspec appends the path (``- at `$.a[0].b` ``). For an unknown or missing field it names only
     the parent, so the field's own name is added here.
     """
-    text, steps = _place(error)
+    text, steps = _split_error(error)
     named = _NAMED.search(text)
     if named is not None:
         steps.append(named["field"])
@@ -100,7 +100,7 @@ def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, s
     return _pointer(steps), text
 
 
-def _place(error: msgspec.ValidationError) -> tuple[str, list[str]]:
+def _split_error(error: msgspec.ValidationError) -> tuple[str, list[str]]:
     """Splits a validation error into its message and its path segments."""
     text = _shortened(str(error))
     match = _AT.search(text)
@@ -128,7 +128,7 @@ def decode_with_integral_floats(
     sent, raw = raw, raw.strip()
     try:
         for _ in range(max(FLOAT_FIXES_MIN, FLOAT_FIX_BYTES_MAX // max(len(raw), 1_000))):
-            text, steps = _place(error)
+            text, steps = _split_error(error)
             if not _POINTED.match(text):
                 break
             fixed = _without_point(raw, steps)
@@ -358,7 +358,7 @@ REMARKS = {"attempts": FIRST, "maxattempts": FIRST}
 def choices(kind: Any, steps: tuple[str, ...]) -> str:
     """Returns the allowed values at this path, as text."""
     texts: list[str] = []
-    for place in _places(kind, steps):
+    for place in _schemas_at(kind, steps):
         texts.extend(text for text in place.get("enum", ()) if text)
         if "maximum" in place:
             texts.append(f"{place['minimum']} to {place['maximum']}")
@@ -385,7 +385,7 @@ def rule(kind: Any, steps: tuple[str, ...]) -> str:
     """Returns the description of the pattern that the value at this path must match."""
     return " ".join(
         each.get("description", each["pattern"])
-        for place in _places(kind, steps)
+        for place in _schemas_at(kind, steps)
         for each in (place, place.get("propertyNames", {}))
         if "pattern" in each
     )
@@ -424,19 +424,23 @@ def _similar_field(kind: Any, steps: tuple[str, ...]) -> str:
 
 @functools.lru_cache(maxsize=64)
 def _fields(kind: Any, steps: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(name for place in _places(kind, steps) for name in place.get("properties", ()))
+    return tuple(name for place in _schemas_at(kind, steps) for name in place.get("properties", ()))
 
 
-def _places(kind: Any, steps: Iterable[str]) -> list[dict[str, Any]]:
+def _schemas_at(kind: Any, steps: Iterable[str]) -> list[dict[str, Any]]:
     """Returns the schemas at this path. A union has several."""
     roots, parts = msgspec.json.schema_components((kind,), ref_template="{name}")
-    places = _opened(roots, parts)
+    places = _expand_references(roots, parts)
     for step in steps:
-        places = _opened([inner for place in places for inner in _inside(place, step)], parts)
+        places = _expand_references(
+            [inner for place in places for inner in _child_schemas(place, step)], parts
+        )
     return places
 
 
-def _opened(schemas: Iterable[dict[str, Any]], parts: dict[str, Any]) -> list[dict[str, Any]]:
+def _expand_references(
+    schemas: Iterable[dict[str, Any]], parts: dict[str, Any]
+) -> list[dict[str, Any]]:
     """Returns the schemas together with the targets of their `$ref` and `anyOf`."""
     places = list(schemas)
     for place in places:  # The list grows during the loop.
@@ -446,7 +450,7 @@ def _opened(schemas: Iterable[dict[str, Any]], parts: dict[str, Any]) -> list[di
     return places
 
 
-def _inside(place: dict[str, Any], step: str) -> Iterator[dict[str, Any]]:
+def _child_schemas(place: dict[str, Any], step: str) -> Iterator[dict[str, Any]]:
     if step in place.get("properties", {}):
         yield place["properties"][step]
     elif isinstance(place.get("additionalProperties"), dict):  # any name, as in `metadata`

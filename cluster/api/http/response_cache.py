@@ -27,14 +27,14 @@ _MAX_AGE = re.compile(r"(?:^|,)\s*max-age=(\d{1,9})\s*(?:,|$)", re.ASCII)
 CacheKey = tuple[Principal, str, str]
 
 
-class _Kept(NamedTuple):
+class _CachedResponse(NamedTuple):
     at: float  # when the request started
     answer: web.Response
 
 
 class SharedAnswers:
     def __init__(self) -> None:
-        self._kept: OrderedDict[CacheKey, _Kept] = OrderedDict()
+        self._kept: OrderedDict[CacheKey, _CachedResponse] = OrderedDict()
         self._asked: dict[CacheKey, asyncio.Future[None]] = {}
 
     @web.middleware
@@ -52,7 +52,7 @@ class SharedAnswers:
         loop = asyncio.get_running_loop()
         kept = self._kept.get(cache_key)
         if kept is not None and loop.time() - kept.at <= age_s:
-            return _again(kept.answer)
+            return _copy_response(kept.answer)
         return await self._ask(cache_key, request, handler)
 
     async def _ask(
@@ -70,14 +70,14 @@ class SharedAnswers:
         body = answer.body if type(answer) is web.Response else None
         if answer.status == 200 and isinstance(body, bytes) and len(body) <= BODY_BYTES_MAX:
             assert isinstance(answer, web.Response)
-            self._kept[cache_key] = _Kept(at, answer)
+            self._kept[cache_key] = _CachedResponse(at, answer)
             self._kept.move_to_end(cache_key)
             if len(self._kept) > ANSWERS_MAX:
                 self._kept.popitem(last=False)
         return answer
 
 
-def _again(answer: web.Response) -> web.Response:
+def _copy_response(answer: web.Response) -> web.Response:
     """Copies a cached response with its original headers, which show how old it is."""
     headers = [(name, text) for name, text in answer.headers.items() if name not in OWN]
     return web.Response(body=answer.body, status=answer.status, headers=headers)

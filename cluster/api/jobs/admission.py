@@ -12,7 +12,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import queue_problem
 from cluster.api.access.quota_enforcement import jobs_quota
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Steps, at_once
@@ -38,7 +38,7 @@ def refusals(services: Services, wanted: Mapping[str, int]) -> Steps[dict[str, P
     """Returns an error for each queue that cannot accept its number of jobs in `wanted`."""
     problems: dict[str, ProblemError] = {}
     for number, (queue, count) in enumerate(wanted.items(), 1):
-        if (problem := problem_with(services, queue, count)) is not None:
+        if (problem := admission_error(services, queue, count)) is not None:
             problems[queue] = problem
         if not number % QUEUES_AT_ONCE:
             yield
@@ -81,7 +81,7 @@ def room_for_jobs(
     through a retry, undo or rollback, because a queue never rejects a job that it accepted
     before.
     """
-    return services.under_way.reserved(quotas_of(services, jobs, wanted or {}))
+    return services.quota_reservations.reserved(quotas_of(services, jobs, wanted or {}))
 
 
 def _room(services: Services, queue: str, count: int) -> int:
@@ -91,7 +91,7 @@ def _room(services: Services, queue: str, count: int) -> int:
     return maximum - pending
 
 
-def problem_with(services: Services, queue: str, count: int) -> ProblemError | None:
+def admission_error(services: Services, queue: str, count: int) -> ProblemError | None:
     """Returns an error if the API key may not use the queue, memory is short, or the queue is full.
     Raises too_busy at the highest overload stage."""
     problem: ProblemError | None = queue_problem(queue)
@@ -138,7 +138,7 @@ def _shortage(services: Services, queue: str, jobs: int) -> str | None:
         return f"{reason} on the leader"
     if services.backlogs.is_large(queue, jobs):
         return (
-            f"{reason} on the leader, and queue {shown(queue)!r} has a large part of the "
+            f"{reason} on the leader, and queue {without_tenant(queue)!r} has a large part of the "
             "pending jobs"
         )
     return None

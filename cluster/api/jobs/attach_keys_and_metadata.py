@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import require_level
-from cluster.api.jobs.description_and_metadata import Noted
+from cluster.api.jobs.description_and_metadata import KeysAndNotes
 from cluster.api.jobs.keys_and_worker_requirements import columns_of, job_keys_of
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.durable.step_journal import AdvanceFunctions
@@ -19,7 +19,7 @@ from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyCommand, Ke
 
 # A job's keys: a plain mapping of names to values, a `KeySet` if there is more, or None.
 Keyed = Mapping[str, str] | KeySet | None
-KeysOrNotes = Keyed | Noted
+KeysOrNotes = Keyed | KeysAndNotes
 AttachCommands = list[KeyCommand | NoteJobs | AdvanceFunctions]
 
 
@@ -28,12 +28,12 @@ def key_and_note_commands(
 ) -> Steps[AttachCommands]:
     """Builds the commands that attach keys and notes to submitted jobs. `extras` has one item per
     job, in submission order. Raises ProblemError."""
-    if Noted not in set(map(type, extras)):
+    if KeysAndNotes not in set(map(type, extras)):
         return (
             [(yield from _key_jobs(services, cast(Sequence[Keyed], extras)))] if any(extras) else []
         )
     require_notes(services)
-    keys = [each.keys if isinstance(each, Noted) else each for each in extras]
+    keys = [each.keys if isinstance(each, KeysAndNotes) else each for each in extras]
     yield
     notes = note_jobs(extras)
     yield
@@ -50,7 +50,7 @@ def note_jobs(extras: Sequence[KeysOrNotes]) -> NoteJobs:
     """Builds the command that attaches these jobs' notes. Equal notes are stored once."""
     texts: dict[bytes, int] = {}
     column = [
-        texts.setdefault(each.notes, len(texts) + 1) if isinstance(each, Noted) else 0
+        texts.setdefault(each.notes, len(texts) + 1) if isinstance(each, KeysAndNotes) else 0
         for each in extras
     ]
     return NoteJobs(list(texts), column)
@@ -60,7 +60,7 @@ def _key_jobs(services: Services, keys: Sequence[Keyed]) -> Steps[KeyCommand]:
     require_level(services.raft.feature_level, SHARING, "keys of jobs need")
     values = [each for each in keys if type(each) is dict]
     if len(values) == len(keys) and (columns := (yield from columns_of(values))) is not None:
-        return KeyColumns(tuple(map(own, columns)), list(columns.values()))
+        return KeyColumns(tuple(map(with_tenant, columns)), list(columns.values()))
     places: dict[KeySet, int] = {}
     column = [
         places.setdefault(

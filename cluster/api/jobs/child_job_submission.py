@@ -13,9 +13,9 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO, prefix_of
-from cluster.api.access.queue_scope import apart
-from cluster.api.access.response_decryption import plain
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.queue_scope import scope_unique_keys
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, refusal, require_rules
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
@@ -118,7 +118,7 @@ async def _command(services: Services, move: wire.Move) -> Call:
     request.job = with_defaults(services, request.job)
     request.undo = request.undo and with_defaults(services, request.undo)
     _inherit(services, parse_job_id(move.job_id), request)
-    group = apart(group_alone(request.job, services.clock.now_ms(), settings))
+    group = scope_unique_keys(group_alone(request.job, services.clock.now_ms(), settings))
     admit(services, wanted_by([group]))
     await scope_keys_to_tasks(services, [group])
     linked = await with_known_jobs(services, group, {})
@@ -140,7 +140,7 @@ def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None
         others = [each for each in read_notes(notes).metadata.items() if each[0] not in given]
         job.metadata = dict(others[: METADATA_MAX - len(given)]) | given or None
     if "keys" in inherited and (row := tables.job_keys.jobs.get(caller)) is not None:
-        keys = {shown(key.name): key.value for key in row.keys.keys}
+        keys = {without_tenant(key.name): key.value for key in row.keys.keys}
         job.keys = keys | (job.keys or {}) or None
 
 
@@ -162,7 +162,7 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
             move = await with_data_quoted(services, caller.kind.spec, caller.payload, move)
             command, quotas = await call_of(services, caller.kind.spec.queue, move)
             command = replace(command, end=await _end_of_holder(services, command))
-            async with services.under_way.reserved(quotas):
+            async with services.quota_reservations.reserved(quotas):
                 result: PerJob = await propose(services, AdvanceFunctions(worker_id, [command]))
         except ProblemError as problem:
             return wire.MoveAnswer(problem.code, problem.detail)
@@ -190,4 +190,4 @@ async def _end_of_holder(services: Services, call: Call) -> Record | None:
         )
     )  # fmt: skip
     kind = ENDED if view.state == lifecycle.COMPLETED else BROKEN
-    return Record(b"null", kind, plain(services, outcome))
+    return Record(b"null", kind, decrypt_payload(services, outcome))

@@ -30,7 +30,7 @@ from cluster.api.access.queue_scope import ANY, queue_scoped_key
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.keys_and_worker_requirements import are_plain
 from cluster.api.jobs.many.batch_body import CompactBatch, take_payloads
-from cluster.api.jobs.request_to_job_groups import ms, priority_of, retry_of
+from cluster.api.jobs.request_to_job_groups import priority_of, retry_of, to_ms
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Steps
@@ -96,7 +96,7 @@ def variants_of(services: Services, tenant: str, task: str) -> Variants:
     if not data_keys.is_on:
         return _parse(row.definition)
     try:
-        return _parse(data_keys.opened(row.definition, tenant or NO_TENANT))
+        return _parse(data_keys.decrypt(row.definition, tenant or NO_TENANT))
     except msgspec.ValidationError:
         return ()  # the tenant's key was deleted, and with it everything that it encrypted
 
@@ -183,14 +183,14 @@ def given_options(request: Any) -> frozenset[str]:
         values = _options_of(request)
     except AttributeError:  # the undo of a call takes no follow-up jobs
         values = tuple(getattr(request, name, None) for name in OPTIONS)
-    given = _given(tuple(map(type, values)))
+    given = _explicit_options(tuple(map(type, values)))
     if request.tags and all(tag.startswith(ORIGIN_TAGS) for tag in request.tags):
         return given - {"tags"}
     return given
 
 
 @lru_cache(maxsize=256)
-def _given(kinds: tuple[type, ...]) -> frozenset[str]:
+def _explicit_options(kinds: tuple[type, ...]) -> frozenset[str]:
     """Returns the names of the options that a request sets. It takes only the types of their
     values, which most requests have in common, so that the result can be cached."""
     pairs = zip(OPTIONS, kinds, strict=True)
@@ -333,10 +333,10 @@ def _reconcile(services: Services, request: Any, missing: dict[str, Any]) -> Non
     if getattr(request, "expires_at", None) is not None:
         missing.pop("queue_timeout_seconds", None)
     if (total_s := missing.get("total_timeout_seconds")) is not None:
-        wait_ms = ms(getattr(request, "delay_seconds", None) or 0)
+        wait_ms = to_ms(getattr(request, "delay_seconds", None) or 0)
         if (run_at := getattr(request, "run_at", None)) is not None:
             wait_ms = round(run_at.timestamp() * 1000) - services.clock.now_ms()
-        if ms(total_s) <= wait_ms:
+        if to_ms(total_s) <= wait_ms:
             del missing["total_timeout_seconds"]
 
 
@@ -356,7 +356,7 @@ def batch_with_defaults(
         if items.head.unique_key is None:
             items.head = with_defaults(services, items.head)
             return items
-        items = [*items.apart()]
+        items = [*items.as_requests()]
     last: Any = None
     changes: dict[str, Any] = {}
     for place, job in enumerate(items):
@@ -422,6 +422,6 @@ def _filled_spec(
         priority=priority_of(missing.get("priority", spec.priority)),
         max_retries=missing.get("max_retries", spec.max_retries),
         retry=retry_of(missing["retry"]) if "retry" in missing else spec.retry,
-        timeout_ms=ms(missing.get("timeout_seconds", 0)) or spec.timeout_ms,
+        timeout_ms=to_ms(missing.get("timeout_seconds", 0)) or spec.timeout_ms,
         tags=(*missing.get("tags", ()), *spec.tags),
     )

@@ -17,7 +17,7 @@ from cluster.api.jobs.keys_and_worker_requirements import (
     needs_of_copy,
     needs_something,
 )
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.jobs.description_and_metadata import Notes, Search, texts_of, words_of
 from cluster.machine.jobs.keys.limit_key_table import KeySet
@@ -44,11 +44,11 @@ def text_of(description: str | None, metadata: Mapping[str, str] | None) -> byte
                 f"{name!r:.50}: write the name without : and =, because filters use them "
                 "to separate name and value"
             )
-            raise refuse("/metadata", message)
+            raise validation_error("/metadata", message)
     return Notes(description or "", dict(metadata or {})).text
 
 
-class Noted(Struct, frozen=True, gc=False):
+class KeysAndNotes(Struct, frozen=True, gc=False):
     """The keys and the encoded notes of a submitted job that has notes."""
 
     keys: Mapping[str, str] | KeySet | None
@@ -79,23 +79,23 @@ def take_notes(
         some = jobs[start : start + AT_ONCE]
         texts = texts_of([Notes(job.description or "", job.metadata or {}) for job in some])
         extras.update(
-            [(at, Noted(keys.get(at), text)) for at, text in enumerate(texts, start) if text]
+            [(at, KeysAndNotes(keys.get(at), text)) for at, text in enumerate(texts, start) if text]
         )
         for job in some:
             job.description = job.metadata = None
     return extras
 
 
-def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | Noted | None:
-    return Noted(keys, notes) if notes else keys
+def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | KeysAndNotes | None:
+    return KeysAndNotes(keys, notes) if notes else keys
 
 
-def extras_of(request: JobRequest) -> KeySet | Noted | None:
+def extras_of(request: JobRequest) -> KeySet | KeysAndNotes | None:
     """Returns the keys, worker requirements and notes of a request. Raises ProblemError."""
     return with_notes(keys_of(request) if needs_something(request) else None, notes_of(request))
 
 
-def extras_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | Noted | None:
+def extras_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | KeysAndNotes | None:
     """Returns the keys, worker requirements and notes for a clone of this job."""
     return with_notes(needs_of_copy(view, changes), view.notes)
 
@@ -104,7 +104,7 @@ def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
     """Parses metadata filters such as `order:42` from a query string. Raises ProblemError."""
     pairs = [*dict.fromkeys(map(_pair_of, texts))]
     if len({name for name, _ in pairs}) < len(pairs):
-        raise refuse(
+        raise validation_error(
             "/metadata",
             "the metadata filter gives the same name with two values, so no job can match",
         )
@@ -114,7 +114,7 @@ def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
 def _pair_of(text: str) -> tuple[str, str]:
     name, *value = _SPLIT.split(text, maxsplit=1)
     if not (name and value):
-        raise refuse(
+        raise validation_error(
             "/metadata",
             "this metadata filter is not valid: write a name and its value, as order:42",
         )
@@ -131,7 +131,7 @@ def search_of(
     pairs = metadata.items() if isinstance(metadata, Mapping) else pairs_of(metadata or ())
     found = words_of(words or "")
     if words and not found:
-        raise refuse(
+        raise validation_error(
             "/description",
             "the search text contains no word; descriptions are searched by whole words",
         )

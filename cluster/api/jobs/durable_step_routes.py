@@ -17,14 +17,14 @@ from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import CONTENTS, REPORT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import questions
 from cluster.api.jobs.child_job_submission import as_job, call_again, call_of, refused
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
-from cluster.api.jobs.request_to_job_groups import ms, payload_of
+from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import function_of, records_before_step
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_move
@@ -122,9 +122,9 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
             try:
                 command, pause_ms, quotas = await _prepared(services, job_id, move, now_ms)
                 if quotas:
-                    if not services.under_way.has_room(quotas):
+                    if not services.quota_reservations.has_room(quotas):
                         await propose_so_far()  # Otherwise it may wait for quota that it holds.
-                    await rooms.enter_async_context(services.under_way.reserved(quotas))
+                    await rooms.enter_async_context(services.quota_reservations.reserved(quotas))
             except ProblemError as problem:
                 if problem.code not in NO_ROOM or not _is_already_saved(services, job_id, move):
                     answers[place] = wire.MoveAnswer(problem.code, problem.detail)
@@ -238,13 +238,13 @@ def _command(
 ) -> tuple[JournalOperation, int]:
     """Converts a move to its log record. Also returns the retry delay of a failed step in ms."""
     who = job_id, move.attempt, move.number
-    name, took_ms = bytes(move.name), ms(move.seconds)
+    name, took_ms = bytes(move.name), to_ms(move.seconds)
     if move.kind == "leave":
         if move.seconds >= wire.WAIT_SECONDS_MAX:  # The function has no deadline of its own.
             now_ms -= now_ms % FAR_MS  # Rounding lets thousands of jobs share one timer.
         return Leave(*who, move.known, now_ms + took_ms), 0
     if move.kind == "wait":
-        events = tuple(map(own, move.events))
+        events = tuple(map(with_tenant, move.events))
         if any(name.startswith(MAILBOX) for name in events):
             raise ProblemError("validation", "The name of an event must be printable.")
         wait = Wait(move.wait, name, now_ms + took_ms if took_ms else 0, events, move.began)
@@ -265,7 +265,7 @@ def _command(
         return Save(*who, record, move.wait), 0
     pause_ms = 0
     if move.kind == "tried":
-        pause_ms = _pause_ms(retry, move.known) if move.pause is None else ms(move.pause)
+        pause_ms = _pause_ms(retry, move.known) if move.pause is None else to_ms(move.pause)
     record = Record(name, KINDS[move.kind], value, move.began, now_ms + pause_ms, took_ms)
     return Save(*who, record), pause_ms
 
@@ -384,7 +384,7 @@ def _waiting(waits: Sequence[Wait], now_ms: int) -> Iterator[wire.StepView]:
 
 def _event_name(name: str) -> str:
     """Returns the name of an event, or the topic of a message, as the function knows it."""
-    return name.removeprefix(MAILBOX) if name.startswith(MAILBOX) else shown(name)
+    return name.removeprefix(MAILBOX) if name.startswith(MAILBOX) else without_tenant(name)
 
 
 def _kind_of(wait: Wait) -> str:

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.actors.proposals.submission_merging import may_gather
+from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import Services
 from cluster.api.access.queue_scope import request_key_of
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
-from cluster.api.http.minimal_http import LONE, Head
+from cluster.api.http.minimal_http import JOBS_PATH, SubmissionHead
 from cluster.api.jobs.admission import admit, quotas_of, wanted_by
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, note_jobs, require_notes
 from cluster.api.jobs.declared_task_defaults import (
@@ -23,7 +23,7 @@ from cluster.api.jobs.declared_task_defaults import (
     has_declarations,
     spec_with_defaults,
 )
-from cluster.api.jobs.description_and_metadata import Noted, extras_of
+from cluster.api.jobs.description_and_metadata import KeysAndNotes, extras_of
 from cluster.api.jobs.keys_and_worker_requirements import needs_something
 from cluster.api.jobs.many.batch_body import decode_batch
 from cluster.api.jobs.request_to_job_groups import decode_job, group_alone, group_jobs
@@ -53,7 +53,7 @@ class FastSubmission(Struct, array_like=True):
     explicitly, so that the node can fill in the others from the task's declaration.
     """
 
-    head: Head
+    head: SubmissionHead
     groups: list[JobGroup]
     size: int
     fingerprint: int
@@ -62,7 +62,7 @@ class FastSubmission(Struct, array_like=True):
 
 
 def read_fast_submission(
-    head: Head, body: bytes, now_ms: int, settings: Settings, *, needs_given: bool = True
+    head: SubmissionHead, body: bytes, now_ms: int, settings: Settings, *, needs_given: bool = True
 ) -> FastSubmission | None:
     """Parses a submission for the fast path. Returns None or raises ProblemError if the ordinary
     route must handle it: the body is too long, or a job is invalid, is linked to other jobs, or has
@@ -71,10 +71,10 @@ def read_fast_submission(
         return None
     if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_references_in_body`
         return None
-    read = _lone if head.path == LONE else _batch
+    read = _read_single_job if head.path == JOBS_PATH else _batch
     groups, requests, extras = read(body, now_ms, settings)
     for each in extras:
-        if each is not None and not (type(each) is Noted and each.keys is None):
+        if each is not None and not (type(each) is KeysAndNotes and each.keys is None):
             return None
     for group in groups:
         if type(group) is not JobGroup or group.unique_keys:
@@ -88,7 +88,7 @@ def read_fast_submission(
     return FastSubmission(head, groups, len(body), fingerprint, notes, given)
 
 
-def _lone(body: bytes, now_ms: int, settings: Settings) -> Read:
+def _read_single_job(body: bytes, now_ms: int, settings: Settings) -> Read:
     request = decode_job(body, None)
     if request.schedule is not None or request.unique_key is not None or needs_something(request):
         return [], (), ()
@@ -126,16 +126,17 @@ def submit_fast(services: Services, submission: FastSubmission) -> Submitting:
     quotas = quotas_of(services, sum(wanted.values()), wanted)
     if not quotas:
         return _propose(services, submission)
-    if not services.under_way.try_reserve(quotas):  # The ordinary route waits for the quota.
+    # The ordinary route waits for the quota.
+    if not services.quota_reservations.try_reserve(quotas):
         raise ProblemError(
             "quota_exceeded", "concurrent submissions have reserved the remaining quota; try again"
         )
     try:
         future = _propose(services, submission)
     except BaseException:
-        services.under_way.end(quotas)
+        services.quota_reservations.end(quotas)
         raise
-    future.add_done_callback(lambda _: services.under_way.end(quotas))
+    future.add_done_callback(lambda _: services.quota_reservations.end(quotas))
     return future
 
 
@@ -143,7 +144,7 @@ def _propose(services: Services, submission: FastSubmission) -> Submitting:
     groups, key = submission.groups, submission.head.request_key
     if submission.notes is not None:
         require_notes(services)
-    elif not key and len(groups) == 1 and may_gather(groups[0]):
+    elif not key and len(groups) == 1 and is_mergeable(groups[0]):
         return services.submissions.submit(groups[0])
     command, attachments = (
         SubmitJobs(groups),
@@ -152,4 +153,4 @@ def _propose(services: Services, submission: FastSubmission) -> Submitting:
     if key:
         ttl_ms = submission.head.key_ttl_ms(services.settings.idempotency_ttl_seconds)
         command = SubmitJobs(groups, request_key_of(key), submission.fingerprint, ttl_ms)
-    return cast("Submitting", services.submissions.submit_alone(command, *attachments))
+    return cast("Submitting", services.submissions.submit_command(command, *attachments))

@@ -22,7 +22,7 @@ from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
-from cluster.history.transfer.gaps import without
+from cluster.history.transfer.gaps import subtract_ranges
 from quorate.wire.bulk_operations import BulkAnswer, ItemResult
 
 ARCHIVE_SECONDS = 3.0  # enough for a linearizable read and one disk lookup
@@ -84,7 +84,7 @@ async def answer_from_peers(
     if who := _who_may_have(services, silent):
         if isinstance(missing, AppliedButNotLocalError):
             raise outcome_unknown()
-        raise _unsure(who)
+        raise _history_unavailable(who)
     raise missing
 
 
@@ -124,7 +124,7 @@ async def statuses(
         if not left:
             return found
     if who := _who_may_have(services, silent):
-        why = _unsure(who)
+        why = _history_unavailable(who)
         found |= {i: ItemResult(i, False, None, why.code, why.detail) for i in left}
     return found
 
@@ -164,10 +164,10 @@ def _who_may_have(services: Services, silent: Sequence[str]) -> str:
     """Names the unresponsive members that may have the history which this node lacks."""
     lacks = [gap.entries for gap in services.history.lacks]
     known = services.fetcher.known_to_lack
-    return ", ".join(member for member in silent if without(lacks, known(member)))
+    return ", ".join(member for member in silent if subtract_ranges(lacks, known(member)))
 
 
-def _unsure(who: str) -> ProblemError:
+def _history_unavailable(who: str) -> ProblemError:
     return ProblemError(
         "history_unavailable",
         f"this node's history is incomplete, and {who}, which may have the job, does not "

@@ -35,7 +35,7 @@ class UnknownJobs(ProblemError):
         super().__init__(first.code, first.detail, pointer=first.pointer)
         self._refused = refused
 
-    def among(self, pointer: str, places: Sequence[int]) -> ProblemError:
+    def errors_at(self, pointer: str, places: Sequence[int]) -> ProblemError:
         """Returns the errors with JSON pointers into the request's list at `pointer`. `places` maps
         positions in the submission to positions in that list."""
         first, *others = (
@@ -68,7 +68,7 @@ async def submit_linked(
         if unknown:
             raise UnknownJobs(unknown)
         command = _command(services, groups, resolved, key)
-        result = await services.submissions.submit_alone(command, *attachments)
+        result = await services.submissions.submit_command(command, *attachments)
         if result is not Rejected.FINISHED:
             return result
     raise ProblemError(

@@ -18,13 +18,13 @@ from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.workers.stream_chunks import KEPT_S, START, BufferedStream, Place
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import CONTENTS
 from cluster.api.endpoint_framework import Call, Header, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.job_routes import log_texts
-from cluster.api.jobs.lookup_and_listing import answer, find_job, parse_job_id
+from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
 from quorate.wire.parsing.log_tail_diff import added, added_since, place
@@ -79,9 +79,9 @@ class JobEvents:
                 self._places[int(attempt)] = at
         self._seen_before = min(self._places, default=0)  # earlier logs were already sent
 
-    def news(self, services: Services, view: JobView) -> Iterator[bytes]:
+    def new_events(self, services: Services, view: JobView) -> Iterator[bytes]:
         """Yields events for new state, progress and log text, and for the end of the job."""
-        job = answer(services, view)
+        job = job_response(services, view)
         state = {name: getattr(job, name) for name in ("status", "reason", "attempt", "worker_id")}
         if state != self._state:
             self._state = state
@@ -201,8 +201,8 @@ class EventWriter:
                 else:
                     for text in [*self._final_events(view)] if has_ended else ():
                         await self._write(text)
-                    for text in self._events.news(services, view):
-                        await self._write(plain(services, text))
+                    for text in self._events.new_events(services, view):
+                        await self._write(decrypt_payload(services, text))
                 if has_ended or loop.time() >= ends_s or services.draining:
                     return
                 if loop.time() - self._last_write_s >= SILENT_SECONDS:

@@ -12,9 +12,9 @@ from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.created_by_tag import with_current_creator
 from cluster.api.access.queue_scope import only_own, require_queue
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, Empty, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
@@ -29,24 +29,24 @@ from cluster.api.jobs.finished_job_peer_lookup import (
 )
 from cluster.api.jobs.keys_and_worker_requirements import asked_release
 from cluster.api.jobs.lookup_and_listing import (
-    answer,
-    answer_of,
+    count_fitting_page,
     cut_to_preview,
     decode_cursor,
     encode_cursor,
+    fetch_job_response,
     find_job,
-    fitting,
+    job_response,
     page,
     parse_job_id,
     require_seen,
 )
-from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import (
     check_payload,
     group_alone,
-    ms,
     payload_of,
     priority_of,
+    to_ms,
 )
 from cluster.api.jobs.step_journal_queries import (
     add_waits,
@@ -140,7 +140,7 @@ async def created(services: Services, result: Submitted, prefix: str = "/v1/jobs
         headers.update(REPLAYED)
     status = 200 if result.count == 0 else 201
     try:
-        shown = await answer_of(services, job_id)
+        shown = await fetch_job_response(services, job_id)
     except NotInLocalHistoryError:
         raise AppliedButNotLocalError(headers["Location"], status, headers) from None
     except HistoryError:
@@ -152,28 +152,30 @@ async def created(services: Services, result: Submitted, prefix: str = "/v1/jobs
 async def list_jobs(call: Call[None, JobsQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
     noted = search_of(query.metadata, query.description)
-    wanted = JobFilter(query.status, own(query.queue), query.name, query.tag, notes=noted)
+    wanted = JobFilter(query.status, with_tenant(query.queue), query.name, query.tag, notes=noted)
     if query.unique_key:
         found, before_id = await _having_key(services, wanted, query.unique_key), 0
     else:
         found, before_id = await page(services, wanted, decode_cursor(query.cursor), query.limit)
     cut_to_preview(services, found, query.preview)
-    if (count := fitting(found)) < len(found):
+    if (count := count_fitting_page(found)) < len(found):
         found, before_id = found[:count], found[count - 1].id
     views.add_gate_facts(services.raft.state, found)
-    items = [answer(services, view) for view in found]
+    items = [job_response(services, view) for view in found]
     return Page(items, encode_cursor(before_id) if before_id else None)
 
 
 async def _having_key(services: Services, wanted: JobFilter, key: str) -> list[JobView]:
     if not wanted.name:
-        raise refuse("/name", "a unique_key belongs to a task, so `name` is required too")
+        raise validation_error("/name", "a unique_key belongs to a task, so `name` is required too")
     found = []
     for job_id in holders(services, key, wanted.name, wanted.queue):
         with suppress(ProblemError):  # The key may outlive the job's history entry.
             view = await find_job(services, job_id)
             found += (
-                [view] if only_own(wanted).wants(view.spec) and wanted.finds(view.notes) else []
+                [view]
+                if only_own(wanted).matches_spec(view.spec) and wanted.matches_notes(view.notes)
+                else []
             )
     return [view for view in found if wanted.status in ("", lifecycle.STATUS[view.state])]
 
@@ -200,7 +202,7 @@ async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
 )
 async def get_job(call: Call[None, WaitQuery]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
-    shown = answer(call.services, await wait_for(call, job_id))
+    shown = job_response(call.services, await wait_for(call, job_id))
     version = wait_reasons.version(call.services.raft.state, job_id)
     return respond(shown, 200, {"ETag": f'"{version}"'} if version else None)
 
@@ -282,7 +284,7 @@ async def cancel_job(call: Call[Empty, Query]) -> web.Response:
     undo = await open_undo_if_requested(call, "cancel jobs")
     command = CancelJobs([job_id], "cancelled by a client", undo.id)
     require_done(await propose(call.services, command))
-    return respond(await answer_of(call.services, job_id), headers=undo.headers)
+    return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)
 
 
 @routes.add(
@@ -310,7 +312,7 @@ async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
     async with room_for_jobs(call.services, 1):
         undo = await open_undo_if_requested(call, "retry jobs")
         require_done(await propose(call.services, replace(command, undo_id=undo.id)))
-    return respond(await answer_of(call.services, job_id), headers=undo.headers)
+    return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)
 
 
 def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> RetryJobs:
@@ -333,11 +335,11 @@ def retry_command(
     if payload is not None and has_text_reference(payload):
         old = views.job(services.raft.state, job_ids[0]) if job_ids else old
         if old is not None:
-            payload = respelled(payload, plain(services, old.payload))
+            payload = respelled(payload, decrypt_payload(services, old.payload))
     if changes.queue is not None:
-        require_queue(own(changes.queue))
+        require_queue(with_tenant(changes.queue))
     delay_s = changes.delay_seconds
-    run_at_ms = services.clock.now_ms() + ms(delay_s) if delay_s else 0
+    run_at_ms = services.clock.now_ms() + to_ms(delay_s) if delay_s else 0
     # Below this level, an explicit release is still set, so that the command is rejected instead of
     # being misread by older members.
     sets_release = changes.release is not None or services.raft.feature_level >= RELAYS
@@ -346,10 +348,10 @@ def retry_command(
         run_at_ms,
         JobChanges(
             payload,
-            None if changes.queue is None else own(check_label(changes.queue, "/queue")),
+            None if changes.queue is None else with_tenant(check_label(changes.queue, "/queue")),
             None if changes.priority is None else priority_of(changes.priority),
             changes.max_retries,
-            None if changes.timeout_seconds is None else ms(changes.timeout_seconds),
+            None if changes.timeout_seconds is None else to_ms(changes.timeout_seconds),
         ),
         release=asked_release(changes) if sets_release else None,
     )
@@ -394,7 +396,7 @@ async def clone_group(services: Services, view: JobView, changes: JobChangesRequ
             f"outside that tenant. Choose a queue of {tenant}, or submit a new job.",
             pointer="/queue",
         )
-    payload = new.payload if new.payload is not None else plain(services, view.payload)
+    payload = new.payload if new.payload is not None else decrypt_payload(services, view.payload)
     check_payload(payload, services.settings)
     group = JobGroup(
         with_current_creator(changed_spec(view.spec, new)), [payload], command.run_at_ms

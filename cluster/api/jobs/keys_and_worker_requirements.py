@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from typing import Any, cast
 
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, KeySet
 from cluster.machine.views import JobView
@@ -125,7 +125,7 @@ def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobK
     """Validates keys and costs, and returns them sorted by name. Raises ProblemError."""
     for name in costs:
         if name not in keys:
-            raise refuse(
+            raise validation_error(
                 f"/costs/{name}",
                 "a cost is given for a limit key, but the job has no such limit key: name it in "
                 "`keys`, too",
@@ -134,11 +134,11 @@ def job_keys_of(keys: Mapping[str, str], costs: Mapping[str, int]) -> tuple[JobK
         detail = (
             f"the job has {len(keys)} keys, including those of its workflow: {KEYS_MAX} are allowed"
         )
-        raise refuse("/keys", detail)
+        raise validation_error("/keys", detail)
     for name, value in keys.items():
         check_label(name, "/keys")
         check_label(value, f"/keys/{name}")
-    return tuple(JobKey(own(n), v, costs.get(n, 1)) for n, v in sorted(keys.items()))
+    return tuple(JobKey(with_tenant(n), v, costs.get(n, 1)) for n, v in sorted(keys.items()))
 
 
 def asked_release(request: JobRequest | JobChangesRequest) -> str:
@@ -148,7 +148,7 @@ def asked_release(request: JobRequest | JobChangesRequest) -> str:
             "`same` cannot be used over HTTP, because only the submitter knows its own release: "
             "write the name of the release here, as the Python client does"
         )
-        raise refuse("/release", message)
+        raise validation_error("/release", message)
     if request.release in (None, ANY):
         return ""
     return check_label(request.release, "/release")
@@ -171,7 +171,7 @@ def wants_of(request: Keyed) -> Wants | None:
         requires = {**requires, RELEASE: release}
     for name, value in requires.items():
         if avoids.get(name) == value:
-            raise refuse(
+            raise validation_error(
                 f"/avoids/{name}",
                 "the job both requires and avoids this label, so no worker can run it",
             )

@@ -18,8 +18,8 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own
-from cluster.api.access.response_decryption import plain
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
@@ -171,18 +171,18 @@ def find_in_memory(services: Services, job_id: int) -> JobView | None:
     return None if finished is None else finished_view(finished)
 
 
-async def answer_of(services: Services, job_id: int) -> wire.JobView:
+async def fetch_job_response(services: Services, job_id: int) -> wire.JobView:
     """Returns the API representation of a job. Raises unknown_job."""
-    return answer(services, await find_job(services, job_id))
+    return job_response(services, await find_job(services, job_id))
 
 
-def plain_answer(services: Services, job_id: int) -> wire.JobView | None:
+def live_job_response(services: Services, job_id: int) -> wire.JobView | None:
     """Returns the API representation of a job that is in the replicated state, or else None."""
     view = views.job(services.raft.state, job_id)
-    return None if view is None else answer(services, view)
+    return None if view is None else job_response(services, view)
 
 
-def answer(services: Services, view: JobView) -> wire.JobView:
+def job_response(services: Services, view: JobView) -> wire.JobView:
     live = services.live
     return job_answer(view, live.progress(view.id), live.ends_ms(view.id))
 
@@ -190,21 +190,21 @@ def answer(services: Services, view: JobView) -> wire.JobView:
 def cut_to_preview(services: Services, found: Sequence[JobView], bytes_max: int) -> None:
     """Truncates the jobs' payloads and outputs to `bytes_max` for a list. 0 leaves them whole."""
     for view in found if bytes_max else ():
-        view.payload = beginning(services, view.payload, bytes_max)
+        view.payload = truncated_text(services, view.payload, bytes_max)
         if view.output is not None:
-            view.output = beginning(services, view.output, bytes_max)
+            view.output = truncated_text(services, view.output, bytes_max)
 
 
-def beginning(services: Services, text: bytes, bytes_max: int) -> bytes:
+def truncated_text(services: Services, text: bytes, bytes_max: int) -> bytes:
     if len(text) <= bytes_max:
         return text
-    text = plain(services, text)
+    text = decrypt_payload(services, text)
     if len(text) <= bytes_max:
         return text
     return msgspec.json.encode(text[:bytes_max].decode(errors="ignore") + " ...")
 
 
-def fitting(found: Sequence[JobView]) -> int:
+def count_fitting_page(found: Sequence[JobView]) -> int:
     """Returns how many of these jobs fit in one page by size, and at least one. Without this limit,
     a page of large payloads could copy hundreds of MiB for each client."""
     size = 0
@@ -261,8 +261,9 @@ def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
     if age_s is not None:
         before_ms = max(now_ms - round(age_s * 1000) + 1, 1)
     return JobFilter(
-        request.status or "", own(request.queue or ""), request.name or "", request.tag or "",
-        own(request.schedule_id or ""), before_ms,
+        request.status or "", with_tenant(request.queue or ""), request.name or "",
+        request.tag or "",
+        with_tenant(request.schedule_id or ""), before_ms,
         notes=search_of(request.metadata, request.description),
     )  # fmt: skip
 
@@ -336,7 +337,7 @@ async def _round(
     if status in LIVE_STATUSES:
         found.append(await live_ids(services, wanted, kinds, before_id, limit + 1))
     if status in FINISHED_STATUSES:
-        past = await _past(services, wanted, before_id, limit + 1)
+        past = await _list_history(services, wanted, before_id, limit + 1)
         found.append([*past])
         while ended := [i for i in chain(*found) if i not in past and views.is_over(state, i)]:
             await services.raft.between_entries()
@@ -353,7 +354,7 @@ async def _round(
     return chosen, floor
 
 
-async def _past(
+async def _list_history(
     services: Services, wanted: JobFilter, before_id: int, limit: int
 ) -> dict[int, JobView | None]:
     await services.raft.between_entries()

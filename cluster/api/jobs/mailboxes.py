@@ -16,9 +16,9 @@ from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import apart, require_queue
+from cluster.api.access.queue_scope import require_queue, scope_unique_keys
 from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
@@ -36,7 +36,7 @@ from cluster.api.jobs.lookup_and_listing import (
     parse_job_id,
     place_in,
 )
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import group_alone, payload_of
 from cluster.api.jobs.unique_key_scoping import holders, scope_keys_to_tasks
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
@@ -150,7 +150,7 @@ def _to_live_job(
         and (view := views.job(services.raft.state, job_id)) is not None
         and view.spec.name == body.task
         and WHO.get().sees(view.spec.queue)
-        and (body.queue is None or view.spec.queue == own(body.queue))
+        and (body.queue is None or view.spec.queue == with_tenant(body.queue))
     }
     if not found:
         text = (
@@ -158,7 +158,9 @@ def _to_live_job(
         )
         raise ProblemError("unknown_job", text)
     if len(found) > 1:
-        raise refuse("/queue", "Jobs in several queues have this unique key. Name the queue.")
+        raise validation_error(
+            "/queue", "Jobs in several queues have this unique key. Name the queue."
+        )
     ((job_id, queue),) = found.items()
     return replace(command, job_id=job_id, queue=queue)
 
@@ -182,7 +184,7 @@ async def _submit_or_send(
         if holder:
             queue = group.spec.queue if view is None else view.spec.queue
             if not WHO.get().sees(queue):
-                raise refuse(
+                raise validation_error(
                     "/job/unique_key",
                     "The job with this unique key was moved to a queue that your API key may not "
                     "use.",
@@ -192,7 +194,7 @@ async def _submit_or_send(
             admit(services, wanted_by([group]))
             quotas = quotas_of(services, 1, wanted_by([group]))
             sent = replace(command, queue=group.spec.queue, groups=[group], keys=keys, notes=notes)
-        async with services.under_way.reserved(quotas):
+        async with services.quota_reservations.reserved(quotas):
             result = await services.proposer.propose(sent)
         now = recipient(services.raft.state, group)
         if not isinstance(result, Rejected) or now == holder:
@@ -207,9 +209,9 @@ async def _submit_or_send(
 async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
     """Builds the group for the job that submit-or-send may create. Raises ProblemError."""
     try:
-        group = apart(group_alone(job, services.clock.now_ms(), services.settings))
+        group = scope_unique_keys(group_alone(job, services.clock.now_ms(), services.settings))
     except ProblemError as problem:
-        raise problem.under("/job") from None
+        raise problem.with_pointer_prefix("/job") from None
     require_queue(group.spec.queue)
     if not job.unique_ttl_seconds:  # A finished job keeps its key only with an explicit TTL.
         group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
@@ -258,7 +260,7 @@ def _refusal(services: Services, command: SendMessage, rejected: Rejected) -> Pr
 # -- reading ---------------------------------------------------------------------------------------
 
 
-def _box(services: Services, job_id: int) -> Mailbox:
+def _mailbox_of(services: Services, job_id: int) -> Mailbox:
     """Returns the job's mailbox, or an empty mailbox if the job has none."""
     found = services.raft.state.tables.mailboxes.by_job.get(job_id)
     return found or Mailbox(job_id, "", "", {}, {}, {})
@@ -295,11 +297,11 @@ async def _after_waiting(
 ) -> wire.MessageView | None:
     """Waits up to `wait` seconds for a reply or the end of the job, then returns the message."""
     services = call.services
-    message = _box(services, job_id).find(message_id)
+    message = _mailbox_of(services, job_id).find(message_id)
     if call.query.wait and message and not message.replied_ms and _is_live(services, job_id):
         async with while_connected(call.request):
             await services.waiters.signalled((message_id, job_id), call.query.wait)
-        message = _box(services, job_id).find(message_id)
+        message = _mailbox_of(services, job_id).find(message_id)
     return None if message is None else _view(services, job_id, message)
 
 
@@ -330,7 +332,7 @@ class MessagesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     "GET", "/v1/jobs/{job_id}/messages", "List the messages of a job, oldest first", need=READ_QUEUE
 )
 async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageView]:
-    box, status = _box(call.services, await _job_id(call)), call.query.status
+    box, status = _mailbox_of(call.services, await _job_id(call)), call.query.status
     messages = chain(
         box.unread.values() if status != "received" else (),
         box.received.values() if status != "unread" else (),
@@ -386,7 +388,7 @@ def _state(published: Published, *, is_live: bool) -> wire.StateView:
 )
 async def get_mailbox(call: Call[None, ReadQuery]) -> wire.MailboxView:
     services, job_id = call.services, await _job_id(call)
-    box, is_live = _box(services, job_id), _is_live(services, job_id)
+    box, is_live = _mailbox_of(services, job_id), _is_live(services, job_id)
     function = services.raft.state.tables.functions.find(job_id)
     waits = filter(is_receive, () if function is None else function.waits)
     topics = sorted({name.removeprefix(MAILBOX) for wait in waits for name in wait.events})
@@ -406,7 +408,10 @@ async def get_state(call: Call[None, WaitQuery]) -> wire.StateView:
     services, name, job_id = call.services, call.path("name"), await _job_id(call)
     until_ms = services.clock.monotonic_ms() + call.query.wait * 1000
     while True:
-        published, is_live = _box(services, job_id).published.get(name), _is_live(services, job_id)
+        published, is_live = (
+            _mailbox_of(services, job_id).published.get(name),
+            _is_live(services, job_id),
+        )
         if published is not None:
             return _state(published, is_live=is_live)
         seconds = (until_ms - services.clock.monotonic_ms()) / 1000

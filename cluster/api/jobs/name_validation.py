@@ -6,14 +6,14 @@ from cluster.api.errors import ProblemError
 from quorate.wire.parsing.name_validation import is_label
 
 
-def refuse(pointer: str, detail: str) -> ProblemError:
+def validation_error(pointer: str, detail: str) -> ProblemError:
     return ProblemError("validation", detail, pointer=pointer)
 
 
 def check_label(value: str, pointer: str) -> str:
     """Returns the name if it is printable and has no surrounding whitespace, or raises an error."""
     if not is_label(value):
-        raise refuse(
+        raise validation_error(
             pointer,
             "this name is not valid: use only printable characters, without leading or trailing "
             "spaces",

@@ -7,15 +7,15 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Header, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.description_and_metadata import text_of
 from cluster.api.jobs.job_routes import retry_command
 from cluster.api.jobs.keys_and_worker_requirements import asked_release, job_keys_of, wants_of
-from cluster.api.jobs.lookup_and_listing import answer, find_job, parse_job_id
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
@@ -71,7 +71,7 @@ def _changes_needs(patch: JobPatchRequest) -> bool:
 def _needs(patch: JobPatchRequest, old: JobView) -> KeySet | None:
     """Merges the patch into the job's keys and worker requirements. Fields that the patch omits
     keep their values. Raises ProblemError."""
-    named = {shown(key.name): key for key in old.keys}
+    named = {without_tenant(key.name): key for key in old.keys}
     values = {name: key.value for name, key in named.items()} if patch.keys is UNSET else patch.keys
     costs = {name: key.cost for name, key in named.items() if name in (values or {})}
     keys = job_keys_of(values or {}, costs | (patch.costs or {}))
@@ -83,7 +83,7 @@ def _needs(patch: JobPatchRequest, old: JobView) -> KeySet | None:
     if release != release_of(wants):
         wants = with_release(wants, release) or Wants()
     if old.wants is not None and (both := set(wants.requires) & set(wants.avoids)):
-        raise refuse(
+        raise validation_error(
             f"/avoids/{min(both)[0]}",
             "the job both requires and avoids this label; change `requires` or `avoids`",
         )
@@ -143,4 +143,4 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
         raise refusal(result)
     view = await find_job(services, job_id)
     version = wait_reasons.version(services.raft.state, job_id)
-    return respond(answer(services, view), 200, {"ETag": f'"{version}"'} if version else None)
+    return respond(job_response(services, view), 200, {"ETag": f'"{version}"'} if version else None)

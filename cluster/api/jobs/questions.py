@@ -20,14 +20,14 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import OPEN, OPERATE_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, place_in
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels
@@ -50,7 +50,7 @@ def require_askable(services: Services, asked: wire.Asked) -> None:
     """Raises ProblemError if the question's channel, reminder or answer schema is not usable."""
     schema = bytes(asked.schema)
     if asked.to is not None:
-        channel = channels(services.raft.state).find(own(asked.to))
+        channel = channels(services.raft.state).find(with_tenant(asked.to))
         if channel is None or channel.kind == PAGING:
             lacks = (
                 "there is no channel"
@@ -94,16 +94,17 @@ def question_of(asked: wire.Asked | None) -> Question | None:
     if asked is None:
         return None
     return Question(
-        asked.text, bytes(asked.schema), own(asked.to or ""), asked.note,
-        secrets.token_hex(SECRET_BYTES) if asked.to else "", ms(asked.remind_seconds),
+        asked.text, bytes(asked.schema), with_tenant(asked.to or ""), asked.note,
+        secrets.token_hex(SECRET_BYTES) if asked.to else "", to_ms(asked.remind_seconds),
     )  # fmt: skip
 
 
 def _answer(row: Question) -> wire.QuestionView:
     schema: Any = Raw(row.schema or b"null")
     return wire.QuestionView(
-        str(row.id), row.text, row.note, schema, row.end or "open", shown(row.to) or None,
-        str(row.job_id), shown(row.queue), time_field(row.asked_ms), time_field(row.due_ms),
+        str(row.id), row.text, row.note, schema, row.end or "open", without_tenant(row.to) or None,
+        str(row.job_id), without_tenant(row.queue), time_field(row.asked_ms),
+        time_field(row.due_ms),
         row.notifications, row.by or None, time_field(row.ended_ms),
     )  # fmt: skip
 
@@ -123,7 +124,9 @@ async def list_questions(call: Call[None, QuestionsQuery]) -> Page[wire.Question
         ids = [] if function is None else [wait.question for wait in function.waits]
         rows = [table.open[each] for each in ids if each > after]
         found = [row for row in rows if who.sees(row.queue) and _is_to(row, query.to)]
-        return Page([_answer(row) for row in found[: query.limit]], _more(found, query.limit))
+        return Page(
+            [_answer(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
+        )
     found = []
     while len(found) <= query.limit:
         queues = [name for name in table.of_queue if who.sees(name)] if who.queues else None
@@ -133,14 +136,14 @@ async def list_questions(call: Call[None, QuestionsQuery]) -> Page[wire.Question
         after = rows[-1].id
         found += [row for row in rows if _is_to(row, query.to)]
         await slices.step()
-    return Page([_answer(row) for row in found[: query.limit]], _more(found, query.limit))
+    return Page([_answer(row) for row in found[: query.limit]], _next_cursor(found, query.limit))
 
 
 def _is_to(row: Question, to: str | None) -> bool:
-    return to is None or row.to == own(to)
+    return to is None or row.to == with_tenant(to)
 
 
-def _more(found: list[Question], limit: int) -> str | None:
+def _next_cursor(found: list[Question], limit: int) -> str | None:
     return cursor_of(b"q%d" % found[limit - 1].id) if len(found) > limit else None
 
 
@@ -167,10 +170,12 @@ async def get_question(call: Call[None, ReadQuery]) -> wire.QuestionView:
 async def answer_question(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The function resumes at once. A second answer is rejected with an error that says who
     answered first."""
-    return await _give(call, _find(call), WHO.get().label or "somebody without a key")
+    return await _answer_question(call, _find(call), WHO.get().label or "somebody without a key")
 
 
-async def _give(call: Call[wire.AnswerRequest, Any], row: Question, by: str) -> wire.QuestionView:
+async def _answer_question(
+    call: Call[wire.AnswerRequest, Any], row: Question, by: str
+) -> wire.QuestionView:
     services, value = call.services, bytes(call.body.value)
     _require_open(services, row)
     if len(value) > wire.ANSWER_BYTES_MAX:
@@ -178,7 +183,9 @@ async def _give(call: Call[wire.AnswerRequest, Any], row: Question, by: str) -> 
         raise ProblemError("payload_too_large", message)
     if is_too_deep(value):
         raise ProblemError("validation", "the answer is nested too deeply", pointer="/value")
-    if found := misfit(msgspec.json.decode(plain(services, row.schema)), _read(value, "/value")):
+    if found := misfit(
+        msgspec.json.decode(decrypt_payload(services, row.schema)), _read(value, "/value")
+    ):
         raise ProblemError("validation", found.text, pointer=f"/value{found.pointer}")
     result = await services.proposer.propose(AnswerQuestion(row.id, value, by))
     now = questions(services.raft.state).find(row.id) or row
@@ -224,14 +231,14 @@ def _linked(call: Call[Any, Any]) -> Question:
     return row
 
 
-def _plain(view: wire.QuestionView) -> wire.QuestionView:
+def _without_private_fields(view: wire.QuestionView) -> wire.QuestionView:
     """Removes the fields that callers without an API key must not see."""
     return replace(view, to=None, job_id=None, queue=None, told=0)
 
 
 @routes.add("GET", summary="Show a question by its link", **LINK)
 async def get_linked(call: Call[None, ReadQuery]) -> wire.QuestionView:
-    return _plain(_answer(_linked(call)))
+    return _without_private_fields(_answer(_linked(call)))
 
 
 @routes.add(
@@ -244,6 +251,8 @@ async def answer_linked(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionV
     tenant = services.data_keys.owner_of(row.to)
     prefix = "" if tenant == NO_TENANT else f"{tenant}."
     sent = f"the link sent to {row.to.removeprefix(prefix)}"
-    if views.opening(services.raft.state) is not None:  # else there is no audit trail
+    if views.access_activation(services.raft.state) is not None:  # else there is no audit trail
         SIGNER.set(f"{sent} ({prefix}link)")
-    return _plain(await _give(call, row, f"{name}, by {sent}" if name else sent))
+    return _without_private_fields(
+        await _answer_question(call, row, f"{name}, by {sent}" if name else sent)
+    )

@@ -14,7 +14,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from cluster.api.access.created_by_tag import creator_tag
 from cluster.api.access.queue_scope import require_queue
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, require_rules
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.jobs.description_and_metadata import extras_of, notes_of
@@ -32,7 +32,7 @@ from cluster.api.jobs.many.batch_body import (
     cache_last_spec,
     take_homogeneous,
 )
-from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.machine.commands import (
     FOLLOWING,
     ON_CONFLICT_AFTER,
@@ -92,7 +92,7 @@ _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 Definition = JobRequest | ScheduleRequest | LaterRequest
 
 
-def ms(seconds: float) -> int:
+def to_ms(seconds: float) -> int:
     """Converts seconds to whole milliseconds. A positive value never becomes 0."""
     return round(seconds * 1000) or (1 if seconds > 0 else 0)
 
@@ -102,7 +102,7 @@ def instant_ms(instant: datetime, pointer: str) -> int:
     ProblemError if the date is too far in the future to be shown."""
     epoch_ms = round(instant.timestamp() * 1000)
     if epoch_ms >= INSTANT_MS_END:
-        raise refuse(
+        raise validation_error(
             pointer, "this time is beyond the supported range; choose one before 9989-09-01"
         )
     return epoch_ms
@@ -130,7 +130,7 @@ def check_payload(text: bytes, settings: Settings, advice: str = BY_ADDRESS) -> 
         message = f"the payload has {size} bytes; {bytes_max} are allowed: {advice}"
         raise ProblemError("payload_too_large", message, pointer="/payload")
     if is_too_deep(text):
-        raise refuse(
+        raise validation_error(
             "/payload", f"the payload is nested too deeply: {NESTED_MAX} levels are allowed"
         )
 
@@ -151,7 +151,7 @@ def tags_of(request: Definition) -> tuple[str, ...]:
         if name != "command" and name not in tags:
             tags.append(name)
     if len(tags) > TAGS_MAX:
-        raise refuse(
+        raise validation_error(
             "/tags",
             f"{TAGS_MAX} tags are allowed, and with `command` the name counts as one of them",
         )
@@ -172,12 +172,12 @@ def _command_payload(command: str | list[str]) -> bytes:
 
 def retry_of(request: RetryRequest) -> RetrySpec:
     if request.max_seconds < request.base_seconds:
-        raise refuse(
+        raise validation_error(
             "/retry/max_seconds",
             "max_seconds must not be less than base_seconds",
         )
     return RetrySpec(
-        request.strategy, ms(request.base_seconds), ms(request.max_seconds), request.jitter
+        request.strategy, to_ms(request.base_seconds), to_ms(request.max_seconds), request.jitter
     )
 
 
@@ -189,11 +189,11 @@ def spec_of(request: Definition, settings: Settings) -> JobSpec:
     queue, retries = request.queue, request.max_retries
     return JobSpec(
         name_of(request),
-        own("default" if queue is UNSET else check_label(queue, "/queue")),
+        with_tenant("default" if queue is UNSET else check_label(queue, "/queue")),
         priority_of(request.priority),
         DEFAULT_RETRIES if retries is UNSET else retries,
         DEFAULT_RETRY if request.retry is None else retry_of(request.retry),
-        ms(timeout_seconds),
+        to_ms(timeout_seconds),
         (tags_of(request) if request.tags or request.command is not None else ()) + creator_tag(),
     )
 
@@ -201,10 +201,10 @@ def spec_of(request: Definition, settings: Settings) -> JobSpec:
 def due_ms(request: JobRequest, now_ms: int) -> int:
     """Returns the job's start time in epoch milliseconds, or 0 if the job is due now."""
     if request.run_at is None:
-        return now_ms + ms(request.delay_seconds) if request.delay_seconds else 0
+        return now_ms + to_ms(request.delay_seconds) if request.delay_seconds else 0
     run_at_ms = instant_ms(request.run_at, "/run_at")
     if run_at_ms < now_ms - PAST_SLACK_MS:
-        raise refuse(
+        raise validation_error(
             "/run_at",
             "the time in run_at has passed; give a future time, or omit run_at to start now",
         )
@@ -214,7 +214,7 @@ def due_ms(request: JobRequest, now_ms: int) -> int:
 def group_of(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
     """Builds an empty group with the options of `request`."""
     if request.schedule is not None:
-        raise refuse(
+        raise validation_error(
             "/schedule",
             "a job submission cannot have a `schedule`; create a schedule with POST /v1/schedules",
         )
@@ -249,7 +249,7 @@ def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedG
         try:
             waits_for.append(Dependency(parse_job_id(job_id)))
         except ProblemError as problem:
-            raise refuse(f"/depends_on/{place}", problem.detail) from None
+            raise validation_error(f"/depends_on/{place}", problem.detail) from None
     fields = {name: getattr(group, name) for name in JobGroup.__struct_fields__}
     queue_timeout_s = request.queue_timeout_seconds
     waits = bool(waits_for or request.locks)
@@ -260,7 +260,7 @@ def _linked(group: JobGroup, request: JobRequest, settings: Settings) -> LinkedG
     return (DatedGroup if "logical" in fields else LinkedGroup)(
         **fields,
         depends_on=tuple(waits_for),
-        queue_timeout_ms=ms(queue_timeout_s or 0) if waits else 0,
+        queue_timeout_ms=to_ms(queue_timeout_s or 0) if waits else 0,
         on_success=callback_of(request.on_success, "/on_success", settings),
         on_failure=callback_of(request.on_failure, "/on_failure", settings),
         locks=locks_of(request),
@@ -277,16 +277,16 @@ def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
     try:
         zone(request.timezone)
     except TimingError as error:
-        raise refuse("/logical_time/timezone", str(error)) from None
+        raise validation_error("/logical_time/timezone", str(error)) from None
     start = request.interval_start
     nominal_ms = instant_ms(request.nominal_at, "/logical_time/nominal_at")
     start_ms = 0 if start is None else instant_ms(start, "/logical_time/interval_start")
     if not 0 < nominal_ms < INSTANT_MS_END - 86_400_000:
-        raise refuse(
+        raise validation_error(
             "/logical_time/nominal_at", "this time must be after 1970-01-01 and before 9989-08-31"
         )
     if not 0 <= start_ms <= nominal_ms:
-        raise refuse(
+        raise validation_error(
             "/logical_time/interval_start",
             "interval_start must be between 1970 and nominal_at",
         )
@@ -307,14 +307,14 @@ def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) 
         return Callback(
             spec,
             opening_of(payload),
-            ms(request.queue_timeout_seconds or 0),
-            ms(request.total_timeout_seconds or 0),
+            to_ms(request.queue_timeout_seconds or 0),
+            to_ms(request.total_timeout_seconds or 0),
             callback_of(follows.on_success, "/on_success", settings),
             callback_of(follows.on_failure, "/on_failure", settings),
             needs_of(request),
         )
     except ProblemError as problem:
-        raise problem.under(pointer) from None
+        raise problem.with_pointer_prefix(pointer) from None
 
 
 def opening_of(payload: bytes) -> bytes:
@@ -325,13 +325,13 @@ def opening_of(payload: bytes) -> bytes:
     try:
         fields = _fields_of(payload)
     except msgspec.DecodeError:
-        raise refuse(
+        raise validation_error(
             "/payload",
             "the payload of a follow-up or undo job must be an object, because the field `job` "
             "with the original job's outcome is added to it",
         ) from None
     if "job" in fields:
-        raise refuse(
+        raise validation_error(
             "/payload/job",
             "the payload of a follow-up or undo job has a field `job`, but this field is "
             "reserved for the original job's outcome: use another name",
@@ -355,25 +355,27 @@ def _unique_ttl_ms(request: JobRequest, settings: Settings) -> int:
     """Returns how long the unique key outlives its job, so that a late retry is deduplicated. For
     modes that run one job after another, it returns `delay_max_seconds` in ms."""
     if ON_CONFLICT[request.on_conflict] in FOLLOWING:
-        return ms(request.delay_max_seconds or 0)
+        return to_ms(request.delay_max_seconds or 0)
     ttl_s = request.unique_ttl_seconds
-    return ms(settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
+    return to_ms(settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
 
 
 def _expires_ms(request: JobRequest, starts_ms: int) -> int:
     if request.expires_at is None:
-        ends_ms = 0 if (wait_s := request.queue_timeout_seconds) is None else starts_ms + ms(wait_s)
+        ends_ms = (
+            0 if (wait_s := request.queue_timeout_seconds) is None else starts_ms + to_ms(wait_s)
+        )
         return unnamed(ends_ms) if ON_CONFLICT[request.on_conflict] in FOLLOWING else ends_ms
     expires_ms = instant_ms(request.expires_at, "/expires_at")
     if expires_ms <= starts_ms:
-        raise refuse("/expires_at", "expires_at must be later than the job's start time")
+        raise validation_error("/expires_at", "expires_at must be later than the job's start time")
     return expires_ms
 
 
 def _deadline_ms(request: JobRequest, now_ms: int, starts_ms: int) -> int:
-    deadline_ms = now_ms + ms(request.total_timeout_seconds or 0)
+    deadline_ms = now_ms + to_ms(request.total_timeout_seconds or 0)
     if deadline_ms <= starts_ms:
-        raise refuse(
+        raise validation_error(
             "/total_timeout_seconds",
             "total_timeout_seconds counts from submission, and would expire before the job is "
             "due; increase it",
@@ -394,7 +396,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
     errors, unchecked_max = grouped.errors, min(settings.payload_max_bytes, SHALLOW_BYTES)
     if (homogeneous := (yield from take_homogeneous(grouped, requests, unchecked_max))) is not None:
         return _group_homogeneous(grouped, *homogeneous, now_ms, settings)
-    requests = requests.apart() if isinstance(requests, CompactBatch) else requests
+    requests = requests.as_requests() if isinstance(requests, CompactBatch) else requests
     head: JobRequest | None = None
     payloads: list[bytes] = []
     keys: list[str] | None = None
@@ -537,7 +539,7 @@ def _mix(groups: list[JobGroup], priorities: bytearray | None) -> None:
 def locks_of(request: JobRequest | LaterRequest) -> tuple[str, ...]:
     """Returns the request's lock names. A lock that is named n times takes n of its permits."""
     return tuple(
-        own(check_label(name, f"/locks/{n}")) for n, name in enumerate(request.locks or ())
+        with_tenant(check_label(name, f"/locks/{n}")) for n, name in enumerate(request.locks or ())
     )
 
 

@@ -19,7 +19,7 @@ from msgspec import Raw
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.secrets import granted_names
 from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
@@ -57,7 +57,7 @@ async def with_data_quoted(
         move = msgspec.structs.replace(move, value=Raw(text))
     if not references.has_text_reference(text):
         return move
-    names = _in_payload(services, spec, plain(services, payload))
+    names = _in_payload(services, spec, decrypt_payload(services, payload))
     names |= await _in_records(services, parse_job_id(move.job_id))
     return msgspec.structs.replace(move, value=Raw(references.with_names_quoted(text, names)))
 
@@ -79,7 +79,7 @@ async def _in_records(services: Services, job_id: int) -> set[str]:
     for some in lists_by_weight(records[start:], lambda part: sum([each.size for each in part])):
         for record in await with_values(some):
             await slices.step()
-            names |= references.mentioned_in(plain(services, bytes(record.value)))
+            names |= references.mentioned_in(decrypt_payload(services, bytes(record.value)))
     if records and len(names) <= CACHED_NAMES_MAX:
         _scans[job_id] = _Scan(len(records), records[-1], frozenset(names))
         if len(_scans) > CACHED_JOBS_MAX:

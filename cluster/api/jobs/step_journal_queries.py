@@ -12,10 +12,10 @@ from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.step_backpressure import ADVICE
 from cluster.api.access.principals import WHO
-from cluster.api.access.response_decryption import plain
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import SLEPT, TRIED, AdvanceFunctions, Begin, Function
 from cluster.machine.jobs import lifecycle
@@ -52,7 +52,7 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
     """Returns how many records had been saved when the step `wanted` began. The step is given by
     its name or its display text. Raises ProblemError, listing the existing names, if not found."""
     records = row.records if row is not None else ()
-    names = [_read(plain(services, record.name)) for record in records]
+    names = [_read(decrypt_payload(services, record.name)) for record in records]
     texts = [name_text(name) for name in names]
     found = [n for n, name in enumerate(names) if name == wanted and type(name) is type(wanted)]
     found = found or [n for n, text in enumerate(texts) if text == wanted]
@@ -65,7 +65,9 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
         detail = f"its steps are: {', '.join(some[:NAMES_REPORTED_MAX])}{more}"
     elif texts:
         detail = "step names are shown only to API keys that may see payloads"
-    raise refuse("/from_step", f"no step of this job is named {name_text(wanted)!r:.200}; {detail}")
+    raise validation_error(
+        "/from_step", f"no step of this job is named {name_text(wanted)!r:.200}; {detail}"
+    )
 
 
 async def steps_for(
@@ -80,9 +82,9 @@ async def steps_for(
             f"the results before this step have more than {STEP_BYTES_MAX} bytes: clone the "
             "job without from_step"
         )
-        raise refuse("/from_step", detail)
+        raise validation_error("/from_step", detail)
     if len({*map(tenant_of, queues)}) > 1:
-        raise refuse(
+        raise validation_error(
             "/queue",
             "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
         )
@@ -119,7 +121,7 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
             topics = " or ".join(name.removeprefix(MAILBOX) for name in wait.events)
             what = f"a message with topic {topics} (`quorate messages send {view.id}`)"
         elif wait.events:
-            events = " or ".join(map(shown, wait.events))
+            events = " or ".join(map(without_tenant, wait.events))
             what = f"event {events}"
         elif wait.question:
             what = f"an answer to question {wait.question} (`quorate questions list`)"
@@ -136,7 +138,9 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
 
 def _named(services: Services, name: bytes) -> str:
     """Returns a step's display name. It is hidden like a payload, as it may have personal data."""
-    return name_text(_read(plain(services, name))) if WHO.get().sees_payloads else "a step"
+    return (
+        name_text(_read(decrypt_payload(services, name))) if WHO.get().sees_payloads else "a step"
+    )
 
 
 def add_waits(events: list[TimelineEvent], row: Function | None) -> None:

@@ -23,7 +23,7 @@ from msgspec.structs import astuple
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
-from cluster.api.http.minimal_http import Head
+from cluster.api.http.minimal_http import SubmissionHead
 from cluster.api.jobs.admission import quotas_of
 from cluster.api.jobs.declared_task_defaults import follows_from_declarations
 from cluster.api.jobs.fast_submission import fill_defaults, read_fast_submission
@@ -65,7 +65,7 @@ class Plan(NamedTuple):
     stamp: tuple[object, ...]
 
 
-class Plans:
+class PlanCache:
     """The plans of one node. `WHO` must be set to the principal that the methods are given."""
 
     def __init__(self, services: Services) -> None:
@@ -75,7 +75,7 @@ class Plans:
         self._body_bytes_max = min(settings.request_max_bytes, settings.payload_max_bytes)
 
     def read(
-        self, who: Principal, head: Head, body: bytes
+        self, who: Principal, head: SubmissionHead, body: bytes
     ) -> tuple[JobGroup, Sequence[Quota]] | None:
         """Returns the job in a batch of one, and the quotas that it counts against. Returns None
         for any other body, which the general code then reads. Raises what that code raises."""
@@ -109,7 +109,7 @@ class Plans:
                 self._plans[key] = plan
         return JobGroup(plan.spec, [payload]), plan.quotas
 
-    def _derive(self, who: Principal, head: Head, body: bytes) -> Plan | None:
+    def _derive(self, who: Principal, head: SubmissionHead, body: bytes) -> Plan | None:
         """Builds a plan through the general code. A plan with an empty stamp must not be cached."""
         services = self._services
         submission = read_fast_submission(head, body, services.clock.now_ms(), services.settings)

@@ -14,7 +14,7 @@ from cluster.api.access.payload_redaction import shown_error
 from cluster.api.access.principals import WHO
 from cluster.api.access.response_decryption import plain_text
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown, shown_task
+from cluster.api.access.tenant_name_prefixes import shown_task, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field, time_text, worker_text
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
@@ -82,7 +82,7 @@ async def why_job(call: Call[None, Query]) -> Why:
     view = await find_job(services, parse_job_id(call.path("job_id")))
     status = lifecycle.STATUS[view.state]
     if status != "pending":
-        return Why(str(view.id), status, _past(services, view), [], None, None)
+        return Why(str(view.id), status, _explain_start(services, view), [], None, None)
     obstacles = [*_not_due(services, view), *_closed_gates(services, view)]
     position, estimate = None, None
     row = wait_reasons.live_row(services.raft.state, view.id)
@@ -175,7 +175,7 @@ def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name
 
 def _limit(services: Services, gate: str, demand: Demand) -> Obstacle:
     limit, subject, running, cost = demand
-    whose = _whose(subject)
+    whose = _subject_label(subject)
     if limit.paused_ms:
         note = f": {limit.note}" if limit.note else ""
         text = f"{whose} is paused since {time_text(limit.paused_ms)}{note}"
@@ -220,7 +220,7 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
     queue, name, asking = view.spec.queue, view.spec.name, WHO.get()
     draining = other_queue = other_task = None
     names = set[str]()
-    for worker in table.offering(services.raft.state, WORKERS_SCANNED_MAX):
+    for worker in table.first_workers(services.raft.state, WORKERS_SCANNED_MAX):
         spec = worker.spec
         if asking.queues and not all(map(asking.sees, spec.queues)):
             continue  # The caller may not see this worker.
@@ -232,12 +232,12 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
             other_queue = worker
         elif takes_queue:
             other_task = worker
-    text = f"no worker serves queue {shown(queue)} and runs {name}{ENGINES.get(name, '')}"
+    text = f"no worker serves queue {without_tenant(queue)} and runs {name}{ENGINES.get(name, '')}"
     if draining is not None:
-        text += f"; {_who(draining)} could run it, but is draining"
+        text += f"; {_worker_label(draining)} could run it, but is draining"
     elif other_queue is not None:
-        served = ", ".join(map(shown, other_queue.spec.queues[:5]))
-        text += f"; {_who(other_queue)} runs {name}, but serves only {served}"
+        served = ", ".join(map(without_tenant, other_queue.spec.queues[:5]))
+        text += f"; {_worker_label(other_queue)} runs {name}, but serves only {served}"
     else:
         is_newer = other_task is not None and view.created_ms < other_task.registered_ms
         if is_newer and name not in ENGINES:
@@ -248,7 +248,10 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
         if closest := _closest_name(name, names):
             return Obstacle("no_worker", f"{text}; did you mean {closest}?", "yours")
         if other_task is not None:
-            text += f"; {_who(other_task)} serves queue {shown(queue)}, but has no task {name}"
+            text += (
+                f"; {_worker_label(other_task)} serves queue {without_tenant(queue)}, but has "
+                f"no task {name}"
+            )
     return Obstacle("no_worker", text, "operator")
 
 
@@ -256,7 +259,7 @@ def _unmet(services: Services, view: JobView) -> Obstacle | None:
     """Describes the job's requirement that no worker meets. Returns None if there is none."""
     release, text = release_of(view.wants), view.unmet
     if release and not text:
-        workers = table.offering(services.raft.state, WORKERS_SCANNED_MAX)
+        workers = table.first_workers(services.raft.state, WORKERS_SCANNED_MAX)
         if all(worker.spec.labels.get(RELEASE) != release for worker in workers):
             text = f"{NO_RELEASE}{release} yet"
     if not text.startswith(NO_RELEASE):
@@ -269,7 +272,7 @@ def _unmet(services: Services, view: JobView) -> Obstacle | None:
     return Obstacle("no_worker", f"{text}{wait_min:g} min without such a worker it fails", "yours")
 
 
-def _who(worker: table.WorkerRow | table.WorkerView) -> str:
+def _worker_label(worker: table.WorkerRow | table.WorkerView) -> str:
     return f"w{worker.id} ({worker.spec.name})"
 
 
@@ -327,7 +330,7 @@ def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obsta
 # -- what became of it ---------------------------------------------------------------------------
 
 
-def _past(services: Services, view: JobView) -> str:
+def _explain_start(services: Services, view: JobView) -> str:
     """Explains where and when the job started, as far as this node knows."""
     if not view.started_ms:
         error = shown_error(view.error_message)
@@ -335,7 +338,9 @@ def _past(services: Services, view: JobView) -> str:
         return f"it never started: {error or lifecycle.STATUS[view.state]}{notes}"
     worker = table.worker(services.raft.state, view.worker_id)
     name = f" ({worker.spec.name})" if worker is not None else ""
-    where = f"{worker_text(view.worker_id)}{name}, which takes queue {shown(view.spec.queue)}"
+    where = (
+        f"{worker_text(view.worker_id)}{name}, which takes queue {without_tenant(view.spec.queue)}"
+    )
     if view.wants is not None:
         where += _has(view.wants)
     waited_s = max(view.started_ms - view.run_at_ms, 0) / 1000
@@ -345,7 +350,9 @@ def _past(services: Services, view: JobView) -> str:
     if waited_s >= LATE_S:
         text += f"; {_late(services, view, worker)}"
     if awaited := services.live.awaited.get(view.id):
-        things = [f"job {e}" if isinstance(e, int) else f"lock {shown(e)}" for e in awaited]
+        things = [
+            f"job {e}" if isinstance(e, int) else f"lock {without_tenant(e)}" for e in awaited
+        ]
         text += f"; it waits for {', '.join(things[:10])}"
     if view.state == lifecycle.RUNNING:
         text += "".join(f"; {waits}" for waits, _ in waits_of(services, view))
@@ -380,11 +387,11 @@ def _late(services: Services, view: JobView, worker: table.WorkerView | None) ->
     for subject, _, until_ms, note in services.closures.between(
         named, view.run_at_ms, view.started_ms
     ):
-        what = "everything" if subject == named[1] else _whose(subject)
+        what = "everything" if subject == named[1] else _subject_label(subject)
         was = "blocked by its circuit breaker" if subject.kind == "breaker" else "paused"
         causes.append(f"{what} was {was} until {time_text(until_ms)}{f': {note}' if note else ''}")
     if worker is not None and worker.registered_ms > view.run_at_ms:
-        causes.append(f"{_who(worker)} joined only at {time_text(worker.registered_ms)}")
+        causes.append(f"{_worker_label(worker)} joined only at {time_text(worker.registered_ms)}")
     if causes:
         return ", ".join(causes)
     limits = [*filter(None, map(_limit_text, wait_reasons.limits_of(state, view)))]
@@ -393,7 +400,7 @@ def _late(services: Services, view: JobView, worker: table.WorkerView | None) ->
     return f"it waited for {what} behind other jobs{room}"
 
 
-def _whose(subject: Subject) -> str:
+def _subject_label(subject: Subject) -> str:
     kind = subject.kind if subject.kind not in ("key", "breaker") else ""
     return " ".join(filter(None, (kind, shown_task(subject.name), subject.value)))
 
@@ -404,4 +411,4 @@ def _limit_text(demand: Demand) -> str:
         return ""
     setting = [f"{limit.concurrency} at a time"] if limit.concurrency else []
     setting += filter(None, [rate_text(limit.rate)])
-    return f"{_whose(demand.subject)} {' and '.join(setting)}" if setting else ""
+    return f"{_subject_label(demand.subject)} {' and '.join(setting)}" if setting else ""

@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError, require_level
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.machine.durable.step_journal import (
     Await,
     CloseMailbox,
@@ -39,7 +39,7 @@ def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Jo
         return GiveBack(*who, move.wait, move.known)
     if move.kind == "receive":
         topics = tuple(MAILBOX + name for name in _names(move))
-        due_ms = now_ms + ms(move.seconds) if ms(move.seconds) else 0
+        due_ms = now_ms + to_ms(move.seconds) if to_ms(move.seconds) else 0
         return Await(*who, Wait(move.wait, bytes(move.name), due_ms, topics, move.began))
     value = NULL if move.value is UNSET else bytes(move.value)
     if len(value) > VALUE_BYTES_MAX:

@@ -12,12 +12,12 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.proposals.audit_context import one_entry
-from cluster.actors.proposals.submission_merging import may_gather
+from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import apart, request_key_of, require_follow_ups
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.queue_scope import request_key_of, require_follow_ups, scope_unique_keys
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.idempotency import idempotency_key
@@ -101,7 +101,7 @@ def request_key(request: web.Request, raw: bytes, services: Services) -> Request
         return NO_KEY
     number = request.headers.get(KEY_NUMBER.name)
     if number is not None:
-        return _numbered(key, number, ttl_ms, services)
+        return _parse_numbered_key(key, number, ttl_ms, services)
     fingerprint = fingerprint_of(f"{request.method} {request.path}", raw)
     return RequestKey(request_key_of(key), fingerprint, ttl_ms)
 
@@ -111,7 +111,7 @@ def fingerprint_of(place: str, raw: bytes) -> int:
     return zlib.crc32(raw, zlib.crc32(f"{place} ".encode()))
 
 
-def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> AtomicBatchKey:
+def _parse_numbered_key(key: str, number: str, ttl_ms: int, services: Services) -> AtomicBatchKey:
     """Parses a numbered key. It has no fingerprint, because a repeat may be encoded differently."""
     found = _NUMBERED.fullmatch(key)
     if found is None or found[2] != number:
@@ -123,7 +123,7 @@ def _numbered(key: str, number: str, ttl_ms: int, services: Services) -> AtomicB
     ordinary = AtomicBatchKey(request_key_of(key), 0, ttl_ms)
     if services.raft.feature_level < RELAYS or answered_before(services, ordinary) is not None:
         return ordinary  # The batch may predate the raise of the feature level.
-    return AtomicBatchKey(counted_key(own(found[1]), int(number)))
+    return AtomicBatchKey(counted_key(with_tenant(found[1]), int(number)))
 
 
 def _ttl_ms(request: web.Request, services: Services) -> int:
@@ -211,8 +211,8 @@ async def submit_admitted(
     if not quotas and not WHO.get().queues:
         return await _create(services, groups, key, keys, steps)
     try:
-        async with services.under_way.reserved(quotas):
-            return await _create(services, [*map(apart, groups)], key, keys, steps)
+        async with services.quota_reservations.reserved(quotas):
+            return await _create(services, [*map(scope_unique_keys, groups)], key, keys, steps)
     except ProblemError as problem:
         if (answered := await earlier_result_if_full(services, key, problem)) is None:
             raise
@@ -242,10 +242,10 @@ async def _create(
         groups = _by_priority(groups)
     if is_linked:
         result = await submit_linked(services, groups, key, attachments)
-    elif not (key.key or attachments) and len(groups) == 1 and may_gather(groups[0]):
+    elif not (key.key or attachments) and len(groups) == 1 and is_mergeable(groups[0]):
         result = await services.submissions.submit(groups[0])
     else:
-        result = await services.submissions.submit_alone(command_of(groups, key), *attachments)
+        result = await services.submissions.submit_command(command_of(groups, key), *attachments)
     if isinstance(result, Rejected):
         raise refusal(result)
     assert isinstance(result, Submitted)

@@ -14,7 +14,7 @@ from cluster.api.access.auth_middleware import GUARD
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import HISTORY_HEADER, Call, Consistency, Query, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.http.consistency import confirm
+from cluster.api.http.consistency import read_barrier
 from cluster.api.http.file_streaming import send
 from cluster.backup import BackupError
 from cluster.backup.raft_log_download import NodeLog
@@ -57,7 +57,7 @@ class LogQuery(Query, forbid_unknown_fields=True, frozen=True):
 async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
     services, query = call.services, call.query
     if query.consistency == "linearizable":
-        await confirm(services)
+        await read_barrier(services)
         await call.request.app[GUARD].check_again(call.request)
     try:
         taken = await take(

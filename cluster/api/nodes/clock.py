@@ -7,7 +7,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time.clock_skew_monitor import ClockAnswer
 from cluster.api.access.role_permissions import ADMIN, OPEN, READ, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.http.consistency import prove
+from cluster.api.http.consistency import confirm_leadership
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.api.nodes.peer_clock_client import READING_PATH
@@ -33,7 +33,7 @@ def _status(services: Services) -> ClockView:
     ]
     return ClockView(
         node_id=services.raft.node_id,
-        standing=clocks.standing,
+        standing=clocks.clock_status,
         refused=clocks.is_refusing,
         wall=time_field(reading.wall_ms),
         now=time_field(reading.now_ms),
@@ -68,7 +68,7 @@ async def accept_clock(call: Call[None, Query]) -> ClockView:
     """Jobs and schedules that became due through the jump start immediately. If the clock is not
     currently refused, nothing happens."""
     # Confirm leadership first, or a deposed leader would change its own clock.
-    await prove(call.proof)
+    await confirm_leadership(call.proof)
     call.services.clocks.accept()
     return _status(call.services)
 
@@ -84,7 +84,7 @@ async def accept_clock(call: Call[None, Query]) -> ClockView:
 async def correct_clock(call: Call[ClockCorrectionRequest, Query]) -> ClockCorrectionView:
     """Schedules continue from the point where the time went wrong, and runs that started early are
     not repeated. Delays and retries keep their remaining time. A refused wall clock is accepted."""
-    await prove(call.proof)
+    await confirm_leadership(call.proof)
     found = await call.services.corrector.correct(is_trial=call.body.dry_run)
     return ClockCorrectionView(
         before=time_field(found.from_ms),

@@ -56,7 +56,9 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
         commit_index=raft.commit_index,
         digest=status["digest"],
         feature_level=_feature_level(call.services),
-        access="off" if views.opening(access_state(call.request, call.services)) is None else "on",
+        access="off"
+        if views.access_activation(access_state(call.request, call.services)) is None
+        else "on",
         members=members_of(call.services),
         warnings=warnings_of(call.services),
         consensus={name: value for name, value in status.items() if name not in _SHOWN_APART},
@@ -79,7 +81,7 @@ async def transfer(call: Call[TransferRequest, Query]) -> TransferAnswer:
         leader_id = await call.services.raft.transfer(call.body.to)
     except TransferError as error:
         raise ProblemError("transfer_failed", str(error)) from None
-    call.proof.give()  # This node gave up leadership as requested, so it cannot confirm it.
+    call.proof.mark_proven()  # This node gave up leadership as requested, so it cannot confirm it.
     return TransferAnswer(leader_id)
 
 

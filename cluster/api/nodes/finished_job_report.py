@@ -18,7 +18,7 @@ from msgspec import Meta
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO, Principal
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field, time_text
@@ -125,7 +125,7 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     since_ms = now_ms - now_ms % span_ms - (steps - 1) * span_ms
     kind = "tag" if asked.by == "tag" else "task"
     pace = ThreadThrottle(services.vitals.loop.load)
-    found = _seen(await services.history.totals(span_ms, since_ms, kind, pace), who)
+    found = _visible_totals(await services.history.totals(span_ms, since_ms, kind, pace), who)
     tenants = views.tenants(services.raft.state) if asked.by == "tenant" else set()
     # With a thousand tasks, this would block the event loop for too long.
     rows = await asyncio.to_thread(_rows, found, asked, tenants, pace.of)
@@ -143,7 +143,7 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     return ReportAnswer(time_field(since_ms), rows[: asked.limit], notes)
 
 
-def _seen(found: dict[Key, Total], who: Principal) -> dict[Key, Total]:
+def _visible_totals(found: dict[Key, Total], who: Principal) -> dict[Key, Total]:
     """Keeps the totals of the caller's queues. A total without a queue covers all queues."""
     if not who.queues:
         return found
@@ -192,7 +192,8 @@ def _rows(
 
 def _name(by: str, key: Key, tenants: set[str]) -> str:
     if by == "queue":
-        return shown(key.queue) if key.name else ""  # A total without a name covers several queues.
+        # A total without a name covers several queues.
+        return without_tenant(key.queue) if key.name else ""
     if by == "tenant":
         tenant = key.queue.partition(".")[0]
         return tenant if tenant in tenants else "default"

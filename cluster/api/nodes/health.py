@@ -112,7 +112,7 @@ def _epoch_open(services: Services) -> str:
         return ""
     if services.region_watch is not None and raft.lacks_lease:
         return "this node was elected, and waits for the standby to renew the lease"
-    if services.clocks.standing in ("unconfirmed", "refused"):
+    if services.clocks.clock_status in ("unconfirmed", "refused"):
         return (
             "this node was elected, and waits for a majority to confirm its clock before it leads"
         )
@@ -132,7 +132,7 @@ def _first_key_known(services: Services) -> str:
     """Fails on a leader that has not stored the first key yet, and so refuses requests that need a
     key. A follower always passes: its leader may not have the setting yet, and a rolling restart
     must be able to reach that leader."""
-    if views.opening(services.raft.state) is not None or not services.raft.is_leader:
+    if views.access_activation(services.raft.state) is not None or not services.raft.is_leader:
         return ""
     return "the key in access_key_file is not stored in the cluster yet"
 

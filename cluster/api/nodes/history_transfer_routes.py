@@ -13,7 +13,7 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH
-from cluster.history.transfer.fsynced_history_range import holding
+from cluster.history.transfer.fsynced_history_range import durable_range
 from cluster.history.transfer.gaps import LogPlace
 from cluster.history.transfer.send_and_receive_thread import BusyError, RangeMissingError
 from quorate.wire.base import Time
@@ -80,7 +80,7 @@ async def get_history(call: Call[None, Query]) -> HistoryAnswer:
 
 async def _status(services: Services) -> HistoryAnswer:
     history, fetcher = services.history, services.fetcher
-    held = await holding(history, services.raft.applied_index)
+    held = await durable_range(history, services.raft.applied_index)
     counts = history.exchange.counts
     return HistoryAnswer(
         node_id=services.raft.node_id,

@@ -6,7 +6,7 @@ from __future__ import annotations
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.http.consistency import prove
+from cluster.api.http.consistency import confirm_leadership
 from cluster.api.nodes.cluster import ClusterQuery
 from cluster.policy.load_shedding import STAGES
 from quorate.wire.load_shedding import OverloadRequest, OverloadView
@@ -38,7 +38,7 @@ async def get_overload(call: Call[None, ClusterQuery]) -> OverloadView:
     need=Need(("operate",), noted="decide on overload"),
 )
 async def set_overload(call: Call[OverloadRequest, Query]) -> OverloadView:
-    await prove(call.proof)  # A deposed leader must not accept this.
+    await confirm_leadership(call.proof)  # A deposed leader must not accept this.
     call.services.proposer.overload.forced = call.body.stage
     call.services.registry.wake()
     return _answer(call.services)

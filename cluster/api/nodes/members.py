@@ -177,7 +177,7 @@ async def add_member(call: Call[MemberRequest, Query]) -> web.StreamResponse:
         raise ProblemError("validation", str(error), pointer="/id") from None
     except MembershipError as error:
         raise _refusal(services, error) from None
-    call.proof.give()  # the change is in the log
+    call.proof.mark_proven()  # the change is in the log
     where = f"/v1/cluster/members/{quote(request.id, safe=':')}"
     return respond(_answer(services), 201, {"Location": where})
 
@@ -207,7 +207,7 @@ async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
             risk = None if call.query.force else await services.holders.risk_without(member_id)
             if risk is None:
                 answer = await _remove(services, member_id)
-                call.proof.give()  # the change is in the log
+                call.proof.mark_proven()  # the change is in the log
                 return answer
         if loop.time() >= give_up_s:
             raise _at_risk(member_id, risk)

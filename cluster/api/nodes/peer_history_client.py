@@ -24,7 +24,7 @@ TRANSFER_BYTES_MAX = 256 << 20  # a single job may be large
 KEPT_SECONDS = 30.0
 
 
-class _Lack(msgspec.Struct):
+class _MissingRange(msgspec.Struct):
     first_index: int
     last_index: int
 
@@ -34,7 +34,7 @@ class _Status(msgspec.Struct):
 
     cluster_id: str
     complete_to: int
-    lacks: list[_Lack]
+    lacks: list[_MissingRange]
 
 
 _decode = msgspec.json.Decoder(_Status).decode

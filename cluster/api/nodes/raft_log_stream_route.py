@@ -86,5 +86,5 @@ async def _stream(call: Call[None, FeedQuery], feed: LogFeed, response: web.Stre
         if feed.is_late:
             return
         chunk = await feed.take(SILENT_S)
-        if WHO.get() is ANYBODY and views.opening(call.services.raft.state) is not None:
+        if WHO.get() is ANYBODY and views.access_activation(call.services.raft.state) is not None:
             return  # The entry that turns keys on contains the secret that nodes authenticate with.

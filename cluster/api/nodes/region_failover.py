@@ -63,7 +63,7 @@ async def switch_over(call: Call[SwitchoverRequest, Query]) -> RegionsView:
         await services.raft.consensus.switch_over(call.body.to, CHANGE_MS)
     except MembershipError as error:
         raise _problem(services, error) from None
-    call.proof.give()  # the change is in the log
+    call.proof.mark_proven()  # the change is in the log
     return _regions(services)
 
 

@@ -8,10 +8,10 @@ from typing import Any
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.actors.payloads.encryption_envelopes import literal
+from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.services_for_api import Services
-from cluster.api.access.response_decryption import plain
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import retry_answer, seconds_or_none
 from cluster.api.jobs.request_to_job_groups import callback_of, needs_of
@@ -51,7 +51,7 @@ def keep_runs_of(definition: PutSchedule | ScheduleView) -> int:
     return definition.keep_runs if isinstance(definition, WithRunIndex) else 0
 
 
-def linked(
+def with_callbacks_and_requirements(
     services: Services, put: PutSchedule, request: wire.ScheduleRequest, stored: ScheduleView | None
 ) -> PutSchedule:
     """Adds the request's follow-up jobs and requirements to the command. Raises ProblemError."""
@@ -70,22 +70,22 @@ def linked(
     return PutLinkedSchedule(**fields, on_success=on_success, on_failure=on_failure, needs=needs)
 
 
-def opened(services: Services, view: ScheduleView) -> ScheduleView:
+def decrypt_schedule(services: Services, view: ScheduleView) -> ScheduleView:
     """Decrypts the payloads of the schedule and its follow-up jobs in place, and returns the
     view."""
     if services.data_keys.is_on:
-        view.payload = plain(services, view.payload)
-        view.on_success = _opened(services, view.on_success)
-        view.on_failure = _opened(services, view.on_failure)
+        view.payload = decrypt_payload(services, view.payload)
+        view.on_success = _decrypt_callback(services, view.on_success)
+        view.on_failure = _decrypt_callback(services, view.on_failure)
     return view
 
 
-def _opened(services: Services, callback: Callback | None) -> Callback | None:
+def _decrypt_callback(services: Services, callback: Callback | None) -> Callback | None:
     return callback and replace(
         callback,
-        opening=plain(services, callback.opening),
-        on_success=_opened(services, callback.on_success),
-        on_failure=_opened(services, callback.on_failure),
+        opening=decrypt_payload(services, callback.opening),
+        on_success=_decrypt_callback(services, callback.on_success),
+        on_failure=_decrypt_callback(services, callback.on_failure),
     )
 
 
@@ -101,7 +101,7 @@ def _without_maker(callback: Callback | None) -> Callback | None:
     return replace(
         callback,
         spec=replace(callback.spec, tags=split_tags(callback.spec)[0]),
-        opening=literal(callback.opening),
+        opening=escape_plaintext(callback.opening),
         on_success=_without_maker(callback.on_success),
         on_failure=_without_maker(callback.on_failure),
     )
@@ -115,7 +115,7 @@ def callback_answer(callback: Callback | None) -> Any:
     return wire.CallbackAnswer(
         name=spec.name,
         payload=Raw(callback.opening.removesuffix(b",") + b"}"),
-        queue=shown(spec.queue),
+        queue=without_tenant(spec.queue),
         priority=spec.priority,
         max_retries=spec.max_retries,
         retry=retry_answer(spec.retry),
@@ -136,9 +136,9 @@ def needs_answer(needs: Needs | None) -> dict[str, Any]:
     wants = (needs.keys.wants if needs.keys is not None else None) or Wants()
     notes = read_notes(needs.notes)
     given: dict[str, Any] = {
-        "keys": {shown(key.name): key.value for key in keys},
-        "costs": {shown(key.name): key.cost for key in keys if key.cost != 1},
-        "locks": [*map(shown, needs.locks)],
+        "keys": {without_tenant(key.name): key.value for key in keys},
+        "costs": {without_tenant(key.name): key.cost for key in keys if key.cost != 1},
+        "locks": [*map(without_tenant, needs.locks)],
         "resources": {name: amount / PARTS for name, amount in wants.resources},
         "requires": dict(wants.requires),
         "avoids": dict(wants.avoids),

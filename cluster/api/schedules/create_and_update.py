@@ -18,14 +18,14 @@ from aiohttp import web
 from msgspec import UNSET, Meta, Raw
 from msgspec.structs import replace
 
-from cluster.actors.payloads.encryption_envelopes import literal
+from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Services
 from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.quota_enforcement import room_for_schedule
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, decode_any_numbers, encode_json
@@ -35,20 +35,20 @@ from cluster.api.jobs.declared_task_defaults import (
     given_options,
     with_defaults,
 )
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import (
     BY_ADDRESS,
     definition_payload,
     instant_ms,
-    ms,
     spec_of,
+    to_ms,
 )
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import (
+    decrypt_schedule,
     keep_runs_of,
-    linked,
     links_of,
-    opened,
+    with_callbacks_and_requirements,
     workflow_of,
 )
 from cluster.api.schedules.inherited_task_options import (
@@ -188,7 +188,7 @@ def starts_workflow(request: wire.ScheduleRequest) -> bool:
     return request.workflow is not None or request.template is not None
 
 
-def partly(
+def partial_update(
     services: Services, view: ScheduleView, request: wire.ScheduleRequest, names: Collection[str]
 ) -> RequestedSchedule:
     """Prepares a partial update. `request` is the stored definition with the fields `names`
@@ -254,8 +254,8 @@ async def draft(
         0,
         next_fire_ms,
         stored is not None,
-        ms(queue_s) if queue_s is not None else 0,
-        ms(total_s) if total_s is not None else 0,
+        to_ms(queue_s) if queue_s is not None else 0,
+        to_ms(total_s) if total_s is not None else 0,
         plan=plan,
         overlap=request.overlap,
         max_executions=request.max_executions or 0,
@@ -264,7 +264,7 @@ async def draft(
         note=request.note or "",
         expected_version=stored.version if stored is not None else 0,
     )
-    put = linked(services, put, request, stored)
+    put = with_callbacks_and_requirements(services, put, request, stored)
     keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if workflow else 0)
     if not keep_runs:
         return put
@@ -278,7 +278,9 @@ async def _work_of(
     """Returns the spec and the payload of the schedule, and its workflow if it starts one."""
     for name in ("parameters", "template_version") if request.template is None else ():
         if getattr(request, name) is not None:
-            raise refuse(f"/{name}", f"`{name}` belongs to a template: give `template` too")
+            raise validation_error(
+                f"/{name}", f"`{name}` belongs to a template: give `template` too"
+            )
     if starts_workflow(request):
         from cluster.api.schedules.scheduled_workflows import build
 
@@ -337,7 +339,7 @@ async def update(
         condition.check(before)
         wanted = build(before)
         request, command = wanted.request, await command_for(services, wanted, schedule_id, before)
-        if before is not None and same(before, command):
+        if before is not None and is_unchanged(before, command):
             if not await _note_omissions(services, before, command):
                 continue
             return await _paused(services, request, Stored("unchanged", before, before))
@@ -384,7 +386,7 @@ def _version(services: Services, result: Scheduled, before: ScheduleView | None)
 def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> ScheduleView:
     """Returns the schedule as this command stored it, even if another update followed at once. A
     client can overwrite the version that it is given, so it must see that version's definition."""
-    if view.version == version and same(view, command):
+    if view.version == version and is_unchanged(view, command):
         return view
     assert command.plan is not None
     on_success, on_failure, needs = links_of(command)
@@ -457,7 +459,7 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
     return missed
 
 
-def same(view: ScheduleView, command: PutSchedule) -> bool:
+def is_unchanged(view: ScheduleView, command: PutSchedule) -> bool:
     """Returns whether the command's definition equals the stored one."""
     return (
         view.spec == command.spec
@@ -477,7 +479,7 @@ def same_work(view: ScheduleView, command: PutSchedule) -> bool:
     so their digests are compared."""
     old, new = view.workflow, workflow_of(command)
     if old is None or new is None:
-        return old is new and literal(view.payload) == literal(command.payload)
+        return old is new and escape_plaintext(view.payload) == escape_plaintext(command.payload)
     names = ("digest", "template", "template_version")
     return all(getattr(old, name) == getattr(new, name) for name in names) and (
         view.payload == command.payload
@@ -496,17 +498,19 @@ def find(services: Services, schedule_id: str) -> ScheduleView:
 def known(services: Services, schedule_id: str) -> ScheduleView | None:
     """Returns the schedule with decrypted payloads, or None if it does not exist."""
     view = views.schedule(services.raft.state, schedule_id)
-    return view and opened(services, view)
+    return view and decrypt_schedule(services, view)
 
 
 def unknown_schedule(schedule_id: str) -> ProblemError:
-    return ProblemError("unknown_schedule", f"no schedule has the id {shown(schedule_id):.128}")
+    return ProblemError(
+        "unknown_schedule", f"no schedule has the id {without_tenant(schedule_id):.128}"
+    )
 
 
 def named(request: wire.ScheduleRequest, schedule_id: str) -> wire.ScheduleRequest:
     """Returns the request. Raises ProblemError if its `id` differs from the id in the URL."""
-    if request.id is not None and own(request.id) != schedule_id:
-        raise refuse(
+    if request.id is not None and with_tenant(request.id) != schedule_id:
+        raise validation_error(
             "/id",
             f"the URL has the schedule id {schedule_id!r:.130}: leave this field out, or use the "
             "same id",
@@ -561,7 +565,7 @@ def changed_request(
     request = _decode_request.decode_json(encode_json(stored))
     if "start_at" in fields and not {"anchor", "any_of"} & fields.keys():
         _follow_start(request, view.plan.start_ms)
-    wanted = partly(services, view, named(request, view.id), fields.keys())
+    wanted = partial_update(services, view, named(request, view.id), fields.keys())
     return wanted if view.workflow is None else _with_author(services, view, wanted, fields)
 
 

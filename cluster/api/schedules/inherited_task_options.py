@@ -37,12 +37,12 @@ from cluster.api.jobs.declared_task_defaults import (
     given_options,
     with_defaults,
 )
-from cluster.api.jobs.request_to_job_groups import ms, spec_of
+from cluster.api.jobs.request_to_job_groups import spec_of, to_ms
 from cluster.api.schedules.callback_and_lock_conversion import (
+    decrypt_schedule,
     keep_runs_of,
-    linked,
     links_of,
-    opened,
+    with_callbacks_and_requirements,
     workflow_of,
 )
 from cluster.api.schedules.render import definition_of
@@ -95,7 +95,9 @@ def filled(
     complete = with_defaults(services, request)
     if services.raft.feature_level < ISOLATION:
         return complete, None
-    return complete, _of_current_key({*_given(request)}, has_defaults=complete is not request)
+    return complete, _of_current_key(
+        {*_explicit_options(request)}, has_defaults=complete is not request
+    )
 
 
 def _of_current_key(given: set[str], *, has_defaults: bool) -> Omissions:
@@ -107,14 +109,14 @@ def nothing_omitted(request: wire.ScheduleRequest) -> Omissions:
     return _of_current_key({*_all_options(request)}, has_defaults=False)
 
 
-def _given(job: Any, path: str = "") -> Iterator[str]:
+def _explicit_options(job: Any, path: str = "") -> Iterator[str]:
     """Yields the options that a request gives, as `queue` or `on_success/queue`. No declaration
     applies to a shell command, so all of its options count as given."""
     for name in OPTIONS if job.command is not None else given_options(job):
         yield path + name
     for name in FOLLOW_UPS:
         if (follow_up := getattr(job, name)) is not None:
-            yield from _given(follow_up, f"{path}{name}/")
+            yield from _explicit_options(follow_up, f"{path}{name}/")
 
 
 def _all_options(job: Any, path: str = "") -> Iterator[str]:
@@ -138,7 +140,9 @@ def after_change(
     old, who = omissions_of(services, view.id), WHO.get()
     before = old.given if old is not None else _all_options(request)
     given = {path for path in before if _option(path) not in names}
-    given |= {path for path in _given(request) if _option(path) in names or "command" in names}
+    given |= {
+        path for path in _explicit_options(request) if _option(path) in names or "command" in names
+    }
     if old is None:
         gives_all = given.issuperset(_all_options(request))
         return None if gives_all else _of_current_key(given, has_defaults=True)
@@ -234,10 +238,10 @@ def with_current_defaults(
         changed = replace(
             PutSchedule(**fields),
             spec=spec,
-            queue_timeout_ms=ms(request.queue_timeout_seconds or 0),
-            total_timeout_ms=ms(request.total_timeout_seconds or 0),
+            queue_timeout_ms=to_ms(request.queue_timeout_seconds or 0),
+            total_timeout_ms=to_ms(request.total_timeout_seconds or 0),
         )
-        changed = linked(services, changed, request, stored)
+        changed = with_callbacks_and_requirements(services, changed, request, stored)
     command = with_omissions(changed, replace(omissions, has_defaults=request is not bare))
     return with_run_index(command, None, keep_runs_of(put))
 
@@ -253,7 +257,9 @@ async def _with_current_workflow(
         bare = _only_given(without_job_options(request_of(put)), omissions.given)
         request = with_defaults(services, bare)
         spec, _, workflow = await build(services, request, stored)
-        changed = linked(services, replace(put, spec=spec), request, stored)
+        changed = with_callbacks_and_requirements(
+            services, replace(put, spec=spec), request, stored
+        )
     return with_run_index(with_omissions(changed, omissions), workflow, stored.keep_runs)
 
 
@@ -269,7 +275,7 @@ async def _update(services: Services, schedule_id: str) -> PutOpenSchedule | Non
     omissions = omissions_of(services, schedule_id)
     assert view is not None and omissions is not None
     with on_behalf(omissions):
-        view = opened(services, view)
+        view = decrypt_schedule(services, view)
     stored = PutOpenSchedule(
         view.id, view.spec, view.payload, "", 0, view.next_fire_ms, True, view.queue_timeout_ms,
         view.total_timeout_ms, view.plan, view.overlap, view.max_executions, view.next_nominal_ms,

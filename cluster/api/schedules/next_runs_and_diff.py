@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.job_rendering import time_field
@@ -133,7 +133,7 @@ async def _next(
     found, complete = await coming.after(after_ms, count, omitted)
     plan, schedule_id = coming.plan, coming.schedule_id
     return wire.Forecast(
-        schedule_id=shown(schedule_id) if exists else None,
+        schedule_id=without_tenant(schedule_id) if exists else None,
         timezone=plan.timezone,
         explanation=explanation(plan, schedule_id),
         releases=RELEASES,
@@ -183,7 +183,7 @@ async def _diff(
     becomes = definition_of(command)
     await asyncio.sleep(0)
     return wire.ScheduleDiff(
-        schedule_id=shown(view.id),
+        schedule_id=without_tenant(view.id),
         changes=field_changes(was, becomes),
         explanation_before=explanation(view.plan, view.id),
         explanation_after=explanation(plan, view.id),

@@ -10,7 +10,7 @@ import msgspec
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.payload_redaction import HIDDEN_CHANGES, hidden
 from cluster.api.access.principals import ANYBODY, WHO
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.http.request_body_decoding import decode_any_numbers, encode_json
 from cluster.api.job_rendering import NULL, retry_answer, seconds_or_none, time_field, time_text
 from cluster.api.schedules.callback_and_lock_conversion import (
@@ -70,7 +70,7 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
         catchup_window_seconds=plan.catchup_window_ms / 1000,
         catchup_max_runs=plan.catchup_max,
         payload=payload if workflow is None else NULL,
-        queue=shown(spec.queue),
+        queue=without_tenant(spec.queue),
         priority=spec.priority,
         max_retries=spec.max_retries,
         retry=retry_answer(spec.retry),
@@ -183,9 +183,9 @@ def schedule_answer(view: ScheduleView) -> wire.ScheduleView:
 def _fields(view: ScheduleView) -> dict[str, Any]:
     return {
         **msgspec.structs.asdict(definition_of(view)),
-        "schedule_id": shown(view.id),
-        "id": shown(view.id),
-        "job_id": shown(view.id),
+        "schedule_id": without_tenant(view.id),
+        "id": without_tenant(view.id),
+        "job_id": without_tenant(view.id),
         "status": view.status,
         "ended_reason": view.ended or None,
         "created_by": split_tags(view.spec)[1],

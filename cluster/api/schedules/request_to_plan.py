@@ -13,8 +13,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, instant_ms, ms
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, instant_ms, to_ms
 from cluster.policy.timing import TimingError
 from cluster.schedule_timing_types import Plan, Span, Trigger, Window
 from quorate.wire import schedules as wire
@@ -60,9 +60,9 @@ def plan_of(request: wire.ScheduleRequest, now_ms: int) -> Plan:
         blackout_windows=blackout_windows,
         start_ms=start_ms,
         end_ms=end_ms,
-        jitter_ms=ms(request.jitter_seconds),
+        jitter_ms=to_ms(request.jitter_seconds),
         catchup=request.catchup,
-        catchup_window_ms=ms(request.catchup_window_seconds),
+        catchup_window_ms=to_ms(request.catchup_window_seconds),
         catchup_max=request.catchup_max_runs,
     )
 
@@ -82,7 +82,7 @@ def _trigger(request: TriggerRequest, place: str, anchor_ms: int) -> Trigger:
     if request.every_seconds is not None:
         if request.anchor is not None:
             anchor_ms = timestamp_ms(request.anchor, f"{place}/anchor")
-        return Trigger(every_ms=ms(request.every_seconds), anchor_ms=anchor_ms)
+        return Trigger(every_ms=to_ms(request.every_seconds), anchor_ms=anchor_ms)
     times = [round(time.timestamp() * 1000) for time in request.at or ()]
     if times and not 0 <= min(times) <= max(times) < INSTANT_MS_END:
         for n, time in enumerate(request.at or ()):
@@ -99,7 +99,9 @@ def timestamp_ms(timestamp: datetime, pointer: str) -> int:
     """Converts to epoch milliseconds. Raises ProblemError for a time before 1970."""
     epoch_ms = instant_ms(timestamp, pointer)
     if epoch_ms < 0:
-        raise refuse(pointer, "this time is before 1970, which is the earliest supported year")
+        raise validation_error(
+            pointer, "this time is before 1970, which is the earliest supported year"
+        )
     return epoch_ms
 
 
@@ -107,7 +109,7 @@ def _bounds(request: wire.ScheduleRequest) -> tuple[int, int]:
     start_ms = timestamp_ms(request.start_at, "/start_at") if request.start_at is not None else 0
     end_ms = timestamp_ms(request.end_at, "/end_at") if request.end_at is not None else 0
     if request.end_at is not None and end_ms <= start_ms:
-        raise refuse("/end_at", "end_at must come after start_at")
+        raise validation_error("/end_at", "end_at must come after start_at")
     return start_ms, end_ms
 
 
@@ -123,11 +125,11 @@ def _window(request: WindowRequest | BlackoutRequest, place: str) -> Window:
     start_s = _time_of_day_s(request.from_, f"{place}/from")
     end_s = _time_of_day_s(request.to, f"{place}/to")
     if start_s == DAY_S:
-        raise refuse(
+        raise validation_error(
             f"{place}/from", "a period cannot start at 24:00: write 00:00 for the start of a day"
         )
     if start_s == end_s:
-        raise refuse(
+        raise validation_error(
             f"{place}/to",
             f"the window from {request.from_} to {request.to} is empty: write 00:00 to "
             "24:00 for the whole day",
@@ -141,7 +143,7 @@ def _time_of_day_s(text: str, pointer: str) -> int:
     try:
         return time_of_day_s(text)
     except ValueError as error:
-        raise refuse(pointer, str(error)) from None
+        raise validation_error(pointer, str(error)) from None
 
 
 def _blackouts(
@@ -160,7 +162,7 @@ def _blackouts(
 
 def _span(request: BlackoutRequest, place: str) -> Span:
     if request.weekdays is not None:
-        raise refuse(
+        raise validation_error(
             f"{place}/weekdays",
             "only a blackout by time of day can have weekdays: leave them out, or give times "
             "such as 12:00",
@@ -168,7 +170,7 @@ def _span(request: BlackoutRequest, place: str) -> Span:
     from_ms = _parsed_ms(request.from_, f"{place}/from")
     until_ms = _parsed_ms(request.to, f"{place}/to")
     if until_ms <= from_ms:
-        raise refuse(f"{place}/to", "`to` must come after `from`")
+        raise validation_error(f"{place}/to", "`to` must come after `from`")
     return Span(from_ms, until_ms)
 
 
@@ -176,7 +178,7 @@ def _parsed_ms(text: str, pointer: str) -> int:
     try:
         return timestamp_ms(parse_moment(text), pointer)
     except ValueError:
-        raise refuse(
+        raise validation_error(
             pointer,
             f"{text!r:.40} is neither a timestamp like 2026-12-24T00:00:00Z nor a time of "
             "day like 12:00",
@@ -193,13 +195,13 @@ def refuse_past_times(plan: Plan, request: wire.ScheduleRequest, now_ms: int) ->
         for place, times in lists:
             for number, time in enumerate(times or ()):
                 if _epoch_ms(time) <= now_ms:
-                    raise refuse(
+                    raise validation_error(
                         f"{place}/at/{number}",
                         "this time has passed, so the schedule would never fire at it: give a "
                         "future time",
                     )
     if plan.end_ms and plan.end_ms <= now_ms:
-        raise refuse(
+        raise validation_error(
             "/end_at",
             "end_at has passed, so the schedule would never fire: give a future end_at",
         )
@@ -256,4 +258,4 @@ def timing_problem(error: TimingError, request: wire.ScheduleRequest) -> Problem
     field, alone = error.field, request.any_of is not None and len(request.any_of) == 1
     if alone and field.split("/")[1] in ("schedule", "every_seconds", "at"):
         field = f"/any_of/0{field}"
-    return refuse(field, str(error))
+    return validation_error(field, str(error))

@@ -16,11 +16,11 @@ from cluster.api.endpoint_framework import Call, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import (
-    answer,
+    count_fitting_page,
     decode_cursor,
     encode_cursor,
     finished_view,
-    fitting,
+    job_response,
 )
 from cluster.api.jobs.request_to_job_groups import instant_ms
 from cluster.api.schedules.create_and_update import unknown_schedule
@@ -138,10 +138,11 @@ async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
     before_id = decode_cursor(query.cursor)
     found = await runs_of(services, schedule_id, nominal_ms, before_id, query.limit + 1)
     _require_known(services, schedule_id, found)
-    shown = found[: fitting(found[: query.limit])]
+    shown = found[: count_fitting_page(found[: query.limit])]
     more = len(found) > len(shown)
     return wire.RunsPage(
-        [answer(services, view) for view in shown], encode_cursor(shown[-1].id) if more else None
+        [job_response(services, view) for view in shown],
+        encode_cursor(shown[-1].id) if more else None,
     )
 
 

@@ -23,7 +23,7 @@ from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import Call, ReadQuery, Routes
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import finished_view
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.date_conversion import number_of
 from cluster.api.schedules.render import timestamp_text
@@ -92,7 +92,7 @@ def match_occurrences(runs: Sequence[RunRecord], starts: dict[int, int], timezon
             continue
         at = run.nominal_ms if run.nominal_ms in starts else 0
         if nominals and not at:
-            at = nominals[_place(run, times)]
+            at = nominals[_occurrence_index(run, times)]
         group, kept, count = groups.get(at, []), [], run.count
         for earlier in group:
             if is_current(run) or _overlap(earlier, run):
@@ -121,7 +121,7 @@ def _time_of_day(instant_ms: int, timezone: str) -> int:
     return ((time.hour * 60 + time.minute) * 60 + time.second) * 1000
 
 
-def _place(run: RunRecord, times: Sequence[int]) -> int:
+def _occurrence_index(run: RunRecord, times: Sequence[int]) -> int:
     """Returns the index of the occurrence to which a run of an earlier plan is assigned. If the
     plan has only moved its times, the run keeps its position in the day. Otherwise it goes to the
     nearest occurrence."""
@@ -192,7 +192,9 @@ def time_range(timezone: str, from_: str, to: str) -> tuple[int, int]:
     from_ms = bound_ms(timezone, from_, "/from") if from_ else 0
     until_ms = bound_ms(timezone, to, "/to", days_later=1) if to else TIME_MS_MAX
     if until_ms <= from_ms:
-        raise refuse("/to", f"`to` must come after `from`, but the range is {from_} to {to}")
+        raise validation_error(
+            "/to", f"`to` must come after `from`, but the range is {from_} to {to}"
+        )
     return from_ms, until_ms
 
 
@@ -204,13 +206,15 @@ def bound_ms(timezone: str, text: str, pointer: str, days_later: int = 0) -> int
             return timestamp_ms(parse_moment(text), pointer)
         day = date.fromisoformat(text)
     except ValueError:
-        raise refuse(
+        raise validation_error(
             pointer,
             f"{text!r:.40} is neither a date like 2026-03-01 nor a timestamp like "
             "2026-03-01T00:00:00Z",
         ) from None
     if day.year == date.max.year:
-        raise refuse(pointer, "this date is too far in the future: use one before the year 9999")
+        raise validation_error(
+            pointer, "this date is too far in the future: use one before the year 9999"
+        )
     return max(zone(timezone).instant_s((number_of(day, pointer) + days_later) * 86_400), 0) * 1000
 
 
@@ -396,7 +400,7 @@ async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
     answer = wire.RunDates(timezone=timezone)
     if query.cursor:
         if not (query.cursor.isascii() and query.cursor.isdigit() and len(query.cursor) < 17):
-            raise refuse(
+            raise validation_error(
                 "/cursor",
                 "query parameter: this cursor did not come from a page; use the next_cursor of "
                 "the previous page",

@@ -15,7 +15,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import (
     Call,
     Empty,
@@ -29,10 +29,10 @@ from cluster.api.errors import refusal
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.declared_task_defaults import declared_since
-from cluster.api.jobs.lookup_and_listing import beginning, fitting_answers
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.lookup_and_listing import fitting_answers, truncated_text
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, RequestKey, propose, request_key
-from cluster.api.schedules.callback_and_lock_conversion import opened
+from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import (
     ETAG,
     IF_MATCH,
@@ -44,11 +44,11 @@ from cluster.api.schedules.create_and_update import (
     create,
     draft,
     find,
+    is_unchanged,
     known,
     named,
     requested_schedule,
     resume,
-    same,
     update,
     version_asked,
 )
@@ -109,7 +109,7 @@ async def create_once(
     services: Services, request: wire.ScheduleRequest, key: RequestKey
 ) -> web.Response:
     view, replayed = await put(services, request, key)
-    headers = {"Location": f"/v1/schedules/{shown(view.id)}", **etag(view)}
+    headers = {"Location": f"/v1/schedules/{without_tenant(view.id)}", **etag(view)}
     return respond(schedule_answer(view), 201, {**headers, **(REPLAYED if replayed else {})})
 
 
@@ -125,11 +125,11 @@ async def put(
     With an idempotency key, a retry finds the first request's schedule under the given id, or else
     under an id derived from the key.
     """
-    schedule_id = own(request.id or (_id_of(key.key) if key.key else ""))
+    schedule_id = with_tenant(request.id or (_id_of(key.key) if key.key else ""))
     if key.key and (known := await _made_before(services, request, schedule_id)):
         return known, True
     if not schedule_id and (WHO.get().tenant or needs_final_id(plan_of(request, 0))):
-        schedule_id = own("k-" + secrets.token_hex(9))
+        schedule_id = with_tenant("k-" + secrets.token_hex(9))
     created = await create(services, request, schedule_id)
     if isinstance(created, ScheduleView):
         return created, False
@@ -151,9 +151,11 @@ async def _made_before(
     command = await draft(
         services, requested_schedule(services, request).request, schedule_id, existing
     )
-    if not same(existing, command) and declared_since(services, request, existing.created_ms):
+    if not is_unchanged(existing, command) and declared_since(
+        services, request, existing.created_ms
+    ):
         command = await draft(services, as_first_stored(request, existing), schedule_id, existing)
-    return existing if same(existing, command) else None
+    return existing if is_unchanged(existing, command) else None
 
 
 def _id_of(key: str) -> str:
@@ -164,10 +166,10 @@ def _id_of(key: str) -> str:
     "GET", "/v1/schedules", "List schedules in order of id, or those that run next", need=READ_QUEUE
 )
 async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
-    limit, seen = call.query.limit, WHO.get().seen
+    limit, seen = call.query.limit, WHO.get().visible_queues
     if call.query.order == "next_run":
         if call.query.cursor:
-            raise refuse(
+            raise validation_error(
                 "/cursor",
                 "a list of schedules in the order next_run has only one page: use a larger limit "
                 "instead of a cursor",
@@ -185,9 +187,9 @@ def _answers(
     call: Call[None, SchedulesQuery], found: list[ScheduleView]
 ) -> Iterator[wire.ScheduleView]:
     for each in found:
-        view = opened(call.services, each)
+        view = decrypt_schedule(call.services, each)
         if call.query.preview and view.workflow is None:
-            view.payload = beginning(call.services, view.payload, call.query.preview)
+            view.payload = truncated_text(call.services, view.payload, call.query.preview)
         yield schedule_answer(view)
 
 
@@ -221,7 +223,7 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
     paused unless `paused` is given. Sending the stored definition again changes nothing."""
     schedule_id = call.path("schedule_id")
     if not re.match(SCHEDULE_ID, schedule_id):
-        raise refuse(
+        raise validation_error(
             "/id", f"{schedule_id!r:.130} is not a valid schedule id: write {SCHEDULE_ID_RULE}"
         )
     wanted = requested_schedule(call.services, named(call.body, schedule_id))
@@ -259,7 +261,7 @@ async def change_schedule(call: Call[None, Query]) -> web.Response:
 def _changed(stored: Stored) -> web.Response:
     headers = etag(stored.view)
     if stored.outcome == "created":
-        headers["Location"] = f"/v1/schedules/{shown(stored.view.id)}"
+        headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
     answer: wire.ScheduleChange = changed_answer(stored.outcome, stored.view, stored.before)
     return respond(answer, 201 if stored.outcome == "created" else 200, headers)
 

@@ -19,7 +19,7 @@ from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json, escape
 from cluster.api.jobs.declared_task_defaults import (
@@ -28,8 +28,8 @@ from cluster.api.jobs.declared_task_defaults import (
     find_declaration,
     with_defaults,
 )
-from cluster.api.jobs.name_validation import refuse
-from cluster.api.jobs.request_to_job_groups import check_payload, ms, spec_of
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.request_to_job_groups import check_payload, spec_of, to_ms
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
 from cluster.api.workflows.validate_and_plan_steps import plans_of
@@ -81,12 +81,12 @@ def with_template_named(services: Services, request: ScheduleRequest) -> Schedul
     except ProblemError:
         return request
     is_task = find_declaration(services, WHO.get().tenant, name) is not None or have_served(
-        services.raft.state, own(request.queue or "default"), name
+        services.raft.state, with_tenant(request.queue or "default"), name
     )
     if is_task or kind_of(content) != "workflow":
         return request
     if request.payload is not UNSET and bytes(request.payload).strip() != b"null":
-        raise refuse(
+        raise validation_error(
             "/payload", f"{name} is a workflow template, which has no payload: give `parameters`"
         )
     return replace(request, name=UNSET, payload=UNSET, template=name)
@@ -127,11 +127,11 @@ async def _build(
             place = f" at {problem.pointer}" if problem.pointer else ""
             detail = f"the workflow of template {request.template}{place}: {problem.detail}"
             raise ProblemError(problem.code, detail, pointer=pointer) from None
-        raise problem.under(pointer) from None
+        raise problem.with_pointer_prefix(pointer) from None
     queue = next((step for step in steps if step.has_job), steps[0]).spec.queue
     _refuse_job_options(request, workflow.name, queue)
     tags = spec_of(CallbackRequest(name="workflow", tags=request.tags), services.settings).tags
-    timeout_ms = ms(workflow.timeout_seconds or 0)
+    timeout_ms = to_ms(workflow.timeout_seconds or 0)
     digest = hashlib.blake2b(msgspec.msgpack.encode((steps, timeout_ms)), digest_size=6).digest()
     version = "" if request.template_version is None else str(request.template_version)
     scheduled = ScheduledWorkflow(
@@ -143,7 +143,7 @@ async def _build(
 async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[StepPlan, ...]:
     for name in ("key", "traceparent", "logical_time"):
         if getattr(workflow, name) is not None:
-            raise refuse(
+            raise validation_error(
                 f"/{name}",
                 f"the workflow is started by a schedule, so all runs would share this `{name}`: "
                 "leave it out",
@@ -158,7 +158,7 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
         await slices.step()
     queues = {step.spec.queue for step in steps}
     if len({*map(tenant_of, queues)}) > 1 and any(map(services.data_keys.sealing, queues)):
-        raise refuse(
+        raise validation_error(
             "/steps",
             "some steps are in the queues of an encrypted tenant, and a schedule's definition is "
             "encrypted with one key: keep all steps in that tenant's queues",
@@ -172,7 +172,7 @@ def _check_placeholders(step: StepPlan) -> None:
         require_known_placeholders(text, "/steps", f"step {step.id}: ")
     names = (*step.spec.tags, step.spec.queue, step.wait.event if step.wait else "")
     if found := PLACEHOLDER.search(msgspec.msgpack.encode((names, step.needs))):
-        raise refuse(
+        raise validation_error(
             "/steps",
             f"step {step.id}: the placeholder {found[0].decode()} is only filled in inside "
             "payloads and commands, not in the names of events, queues, tags, limit keys or locks",
@@ -184,17 +184,19 @@ def require_known_placeholders(payload: bytes, pointer: str, place: str = "") ->
         if found[1].decode() not in NAMES:
             known = ", ".join(map(placeholder, NAMES))
             detail = f"{place}there is no placeholder {found[0].decode():.80}: use one of {known}"
-            raise refuse(pointer, detail)
+            raise validation_error(pointer, detail)
 
 
 def _refuse_job_options(request: ScheduleRequest, name: str, queue: str) -> None:
     if request.name not in (UNSET, name):
-        raise refuse("/name", f"this schedule starts the workflow {name}: leave `name` out")
-    for option in _job_options(request, {**SHOWN_OPTIONS, "queue": shown(queue)}):
+        raise validation_error(
+            "/name", f"this schedule starts the workflow {name}: leave `name` out"
+        )
+    for option in _job_options(request, {**SHOWN_OPTIONS, "queue": without_tenant(queue)}):
         advice = "set it on the workflow's steps"
         if option == "total_timeout_seconds":
             advice = "set `timeout_seconds` in the workflow"
-        raise refuse(
+        raise validation_error(
             f"/{option}", f"this schedule starts a workflow, which has no `{option}`: {advice}"
         )
 
@@ -231,10 +233,10 @@ async def _filled_template(services: Services, request: ScheduleRequest) -> Any:
         ) from None
     if wanted is None and not row.active:
         detail = f"template {name} has drafts only: activate one, or give `template_version`"
-        raise refuse("/template", detail)
+        raise validation_error("/template", detail)
     content = template_content.content_in(services, row, version)
     if (kind := kind_of(content)) != "workflow":
-        raise refuse(
+        raise validation_error(
             "/template",
             f"{name} is the template of a {kind}, and a schedule can only start a workflow "
             "template: give the task's `name` and `payload` instead",
@@ -249,7 +251,7 @@ async def _filled_template(services: Services, request: ScheduleRequest) -> Any:
         )  # fmt: skip
     except Unfit as error:
         detail = f"parameter {error.name:.64} of template {name}@{version.number}: {error}"
-        raise refuse(f"/parameters/{escape(error.name)}", detail) from None
+        raise validation_error(f"/parameters/{escape(error.name)}", detail) from None
 
 
 def _accepting_placeholders(content: TemplateContent, values: dict[str, Any]) -> TemplateContent:

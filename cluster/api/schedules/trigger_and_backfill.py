@@ -12,13 +12,13 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, room_for_jobs
-from cluster.api.jobs.name_validation import check_label, refuse
-from cluster.api.jobs.request_to_job_groups import ms, payload_of, priority_of
+from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.request_to_job_groups import payload_of, priority_of, to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.create_and_update import IF_MATCH, find, unknown_schedule, version_asked
 from cluster.api.schedules.render import timestamp_text, waiting
@@ -73,7 +73,9 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     waiting_before = waiting(schedule)
     if schedule.workflow is not None and changes != JobChanges():
         name = next(each for each in OVERRIDES if getattr(call.body, each) not in (None, UNSET))
-        raise refuse(f"/{name}", f"this schedule starts a workflow, which has no `{name}`")
+        raise validation_error(
+            f"/{name}", f"this schedule starts a workflow, which has no `{name}`"
+        )
     command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
     if start_ms := await _interval_start(call.services, schedule, call.services.clock.now_ms()):
         command = TriggerDatedSchedule(**asdict(command), start_ms=start_ms)
@@ -84,12 +86,13 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
         job_id = str(result.job_id)
         workflow_id = None if schedule.workflow is None else job_id
         headers = {"Location": f"/v1/{'workflows' if workflow_id else 'jobs'}/{job_id}"}
-        started = wire.Triggered(job_id, shown(schedule_id), "started", workflow_id)
+        started = wire.Triggered(job_id, without_tenant(schedule_id), "started", workflow_id)
         return respond(started, 201, headers)
     view = views.schedule(call.services.raft.state, schedule_id)
     is_waiting = view is not None and waiting(view) > waiting_before
     return respond(
-        wire.Triggered(None, shown(schedule_id), "buffered" if is_waiting else "skipped"), 201
+        wire.Triggered(None, without_tenant(schedule_id), "buffered" if is_waiting else "skipped"),
+        201,
     )
 
 
@@ -104,13 +107,13 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     payload = None if request.payload is UNSET else payload_of(request.payload, services.settings)
     timeout_s = request.timeout_seconds
     if request.queue is not None:
-        require_queue(own(request.queue))
+        require_queue(with_tenant(request.queue))
     return JobChanges(
         payload and respelled(payload, stored),
-        None if request.queue is None else own(check_label(request.queue, "/queue")),
+        None if request.queue is None else with_tenant(check_label(request.queue, "/queue")),
         None if request.priority is None else priority_of(request.priority),
         request.max_retries,
-        None if timeout_s is None else ms(timeout_s),
+        None if timeout_s is None else to_ms(timeout_s),
     )
 
 
@@ -148,7 +151,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
     overlap = "allow_all" if max_parallel else request.overlap or "buffer_all"
     answer = wire.Backfill(
         backfill_id=None,
-        schedule_id=shown(schedule_id),
+        schedule_id=without_tenant(schedule_id),
         count=len(nominals),
         first=time_field(nominals[0]) if nominals else None,
         last=time_field(nominals[-1]) if nominals else None,
@@ -164,7 +167,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
     if request.dry_run or (planned and not nominals):
         return respond(answer, 200)
     if not nominals:
-        raise refuse(
+        raise validation_error(
             "/from", "the schedule has no occurrence in this range, so there is nothing to backfill"
         )
     command = StartBackfill(schedule_id, nominals, overlap, request.per_minute, request.note)
@@ -181,7 +184,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
         result = await propose(services, command)
     assert isinstance(result, BackfillStarted)
     answer = replace(answer, backfill_id=result.backfill_id)
-    location = f"/v1/schedules/{shown(schedule_id)}/backfills/{result.backfill_id}"
+    location = f"/v1/schedules/{without_tenant(schedule_id)}/backfills/{result.backfill_id}"
     return respond(answer, 201, {"Location": location})
 
 
@@ -212,12 +215,14 @@ async def _nominals(
     from_ms, until_ms = time_range(timezone, request.from_, request.to)
     if begins_ms > now_ms:
         what = "date" if is_date(request.to) else "time"
-        raise refuse("/to", f"this {what} is in the future, and a backfill only covers the past")
+        raise validation_error(
+            "/to", f"this {what} is in the future, and a backfill only covers the past"
+        )
     found, complete = await services.planner.nominals(
         view.plan, view.id, from_ms, min(until_ms, now_ms), BACKFILL_RUNS_MAX
     )
     if not complete:
-        raise refuse(
+        raise validation_error(
             "/to",
             f"the range has more than {len(found)} occurrences, which is too many for one "
             "backfill: end it at "

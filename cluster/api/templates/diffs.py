@@ -12,14 +12,19 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.payload_redaction import GIVEN_FIELDS, HIDDEN_FIELDS, hidden_parameter
 from cluster.api.access.principals import WHO
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_TENANT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.http.request_body_decoding import escape
 from cluster.api.templates.lookup import find_own, version_of
 from cluster.api.templates.template_routes import NAMES, ONE
-from cluster.api.templates.validation_and_filling import check, kept, off_loop, read_content
+from cluster.api.templates.validation_and_filling import (
+    check,
+    off_loop,
+    read_content,
+    stored_template,
+)
 from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
 from quorate.wire import templates as wire
@@ -108,9 +113,11 @@ async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDif
     services, row = call.services, find_own(call.services, call.path("name"))
     after = version_of(row, call.query.after)
     before = version_of(row, call.query.before or str(_before(row) or after.number))
-    texts = [plain(services, each.content) for each in (before, after)]
+    texts = [decrypt_payload(services, each.content) for each in (before, after)]
     changes = await off_loop(sum(map(len, texts)), changes_of, *texts)
-    return wire.TemplateDiff(shown(row.name), before.number, after.number, row.active, changes)
+    return wire.TemplateDiff(
+        without_tenant(row.name), before.number, after.number, row.active, changes
+    )
 
 
 @routes.add(
@@ -120,14 +127,14 @@ async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDif
 async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.TemplateDiff:
     """The template is validated as it would be when stored."""
     services, name = call.services, call.path("name")
-    content = await off_loop(len(call.raw), kept, call.body)
+    content = await off_loop(len(call.raw), stored_template, call.body)
     await check(services, read_content(content))
     digest = await off_loop(len(content), digest_of, content)
-    row = templates(services.raft.state).find(own(name)) or Template(own(name))
+    row = templates(services.raft.state).find(with_tenant(name)) or Template(with_tenant(name))
     active = row.version(row.active)
     if active is not None and active.digest == digest:
         return wire.TemplateDiff(name, active.number, active.number, active.number)
-    before = None if active is None else plain(services, active.content)
+    before = None if active is None else decrypt_payload(services, active.content)
     known = next((each.number for each in row.versions if each.digest == digest), 0)
     changes = await off_loop(len(before or b"") + len(content), changes_of, before, content)
     return wire.TemplateDiff(name, row.active, known, row.active, changes)
@@ -144,12 +151,12 @@ async def compare_templates(call: Call[wire.CompareRequest, Query]) -> wire.Comp
     differ = [
         name
         for name, digest in wanted.digests.items()
-        if _digest(table.find(own(name)), wanted.source) != digest
+        if _digest(table.find(with_tenant(name)), wanted.source) != digest
     ]
     others = [
         name
         for row in _own_rows(call.services)
-        if (name := shown(row.name)) not in wanted.digests and _is_of(row, wanted.source)
+        if (name := without_tenant(row.name)) not in wanted.digests and _is_of(row, wanted.source)
     ]
     return wire.ComparedTemplates(differ, others)
 

@@ -18,8 +18,8 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own, queue_problem, queue_scoped_key, unique_key_of
-from cluster.api.access.response_decryption import plain
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import room_for_jobs
@@ -30,8 +30,8 @@ from cluster.api.jobs.lookup_and_listing import kinds_of, live_ids
 from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, group_alone
 from cluster.api.jobs.unique_key_format import shown_key, stored_key
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.schedules.callback_and_lock_conversion import opened
-from cluster.api.schedules.create_and_update import Condition, partly, update
+from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
+from cluster.api.schedules.create_and_update import Condition, partial_update, update
 from cluster.api.schedules.inherited_task_options import changed_options
 from cluster.api.schedules.render import definition_of
 from cluster.api.templates.validation_and_filling import (
@@ -46,7 +46,7 @@ from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes
-from cluster.machine.jobs.job_changes import CurrentDefinition, made, spec_of
+from cluster.machine.jobs.job_changes import CurrentDefinition, current_definition, spec_of
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import Template, TemplateVersion
@@ -225,20 +225,20 @@ class Migration:
         for count, job_id in enumerate(ids):
             if count % YIELD_EVERY == 0:
                 await self._slices.step()
-            job = made(self._services.raft.state, job_id)
+            job = current_definition(self._services.raft.state, job_id)
             if job is None or not self._is_ours(job.spec):
                 continue
             try:
-                jobs.append(self._remade(job_id, job, specs, now_ms))
+                jobs.append(self._new_definition(job_id, job, specs, now_ms))
             except (Unfit, ProblemError) as error:
                 self.done.leave("job", str(job_id), _reason_of(error))
         return RemakeJobs(jobs, [*specs])
 
-    def _remade(
+    def _new_definition(
         self, job_id: int, job: CurrentDefinition, specs: dict[JobSpec, int], now_ms: int
     ) -> Remade:
-        before = plain(self._services, job.payload)
-        shape = self._remaking(job.spec).job(job, before, now_ms, self._services)
+        before = decrypt_payload(self._services, job.payload)
+        shape = self._conversion_for(job.spec).job(job, before, now_ms, self._services)
         spec = self._specs.get((shape.spec, job.spec))
         if spec is None:
             spec = self._specs[shape.spec, job.spec] = _moved(shape.spec, job.spec)
@@ -252,7 +252,7 @@ class Migration:
             job_id in self._held, shape.notes,
         )  # fmt: skip
 
-    def _remaking(self, spec: JobSpec) -> VersionConverter:
+    def _conversion_for(self, spec: JobSpec) -> VersionConverter:
         """Returns the converter for the version that created this spec. Raises ProblemError if that
         version cannot be migrated."""
         number = self._numbers.get(spec)
@@ -286,7 +286,7 @@ class Migration:
     # -- schedules -------------------------------------------------------------------------------
 
     async def _schedules(self) -> None:
-        after_id, seen = "", WHO.get().seen
+        after_id, seen = "", WHO.get().visible_queues
         while found := views.schedules(
             self._services.raft.state, after_id, SCHEDULES_AT_ONCE, seen
         ):
@@ -298,16 +298,18 @@ class Migration:
 
     async def _schedule(self, view: ScheduleView) -> None:
         try:
-            definition = decode_value(encode_json(definition_of(opened(self._services, view))))
-            request = self._remaking(view.spec).schedule(definition, self._services.settings)
+            definition = decode_value(
+                encode_json(definition_of(decrypt_schedule(self._services, view)))
+            )
+            request = self._conversion_for(view.spec).schedule(definition, self._services.settings)
             names = changed_options(view, request) | {*(self._content.schedule or ())}
-            wanted = partly(self._services, view, request, names)
+            wanted = partial_update(self._services, view, request, names)
             await update(self._services, view.id, lambda _: wanted, Condition(view.version, True))
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:
-            self.done.leave("schedule", shown(view.id), _reason_of(error))
+            self.done.leave("schedule", without_tenant(view.id), _reason_of(error))
         except TenantsMixed as error:
-            self.done.leave("schedule", shown(view.id), str(error))
+            self.done.leave("schedule", without_tenant(view.id), str(error))
 
 
 def _moved(spec: JobSpec, before: JobSpec) -> JobSpec:
@@ -375,7 +377,7 @@ PRIORITY_NAMES = {number: name for name, number in PRIORITIES.items()}
 decode_value = msgspec.json.Decoder().decode
 
 
-class Shape(NamedTuple):
+class MigratedDefinition(NamedTuple):
     """A job's definition after the migration."""
 
     spec: JobSpec
@@ -404,15 +406,15 @@ class Conversion:
         )
         self._repeats = len(self._after) > len(placed)  # A parameter has several placeholders.
         self._has_notes = not NOTES.isdisjoint({*before, *after})
-        self._known: dict[bytes, Shape] = {}
+        self._known: dict[bytes, MigratedDefinition] = {}
 
-    def made(self, fields: dict[str, Any], settings: Settings) -> Any:
+    def convert_request(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the new version's request for the old request. Raises Unfit and ProblemError."""
         return filled_request(
             self._content, self._values(fields), self._versions.names[1], settings
         )
 
-    def job(self, fields: dict[str, Any], now_ms: int, services: Services) -> Shape:
+    def job(self, fields: dict[str, Any], now_ms: int, services: Services) -> MigratedDefinition:
         """Returns the job's new definition. Raises Unfit and ProblemError."""
         given, settings = self._values(fields), services.settings
         if self._payload is not None:
@@ -425,10 +427,12 @@ class Conversion:
                 check_payload(payload, settings)
                 if TEXT not in payload:  # References to secrets need the full path through `made`.
                     return known._replace(payload=payload)
-        request: JobRequest = with_defaults(services, decoded("job", self.made(fields, settings)))
+        request: JobRequest = with_defaults(
+            services, decoded("job", self.convert_request(fields, settings))
+        )
         group = group_alone(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None
-        shape = Shape(group.spec, group.payloads[0], keys_of(request), notes)
+        shape = MigratedDefinition(group.spec, group.payloads[0], keys_of(request), notes)
         if self._payload is not None and len(self._known) < KNOWN_MAX:
             self._known[option_values] = shape
         return shape
@@ -488,14 +492,14 @@ class VersionConverter:
 
     def job(
         self, made: CurrentDefinition, payload: bytes, now_ms: int, services: Services
-    ) -> Shape:
+    ) -> MigratedDefinition:
         """Returns the job's definition under the new version. Raises Unfit and ProblemError."""
         return self._job.job(_request_fields(made, payload), now_ms, services)
 
     def schedule(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the schedule's request under the new version. Raises Unfit and ProblemError."""
         assert self._schedule is not None
-        made = self._schedule.made(fields, settings)
+        made = self._schedule.convert_request(fields, settings)
         made.pop("id", None)
         return decoded("schedule", made)
 
@@ -511,7 +515,7 @@ def _request_fields(made: CurrentDefinition, payload: bytes) -> dict[str, Any]:
     fields: dict[str, Any] = {
         "name": spec.name,
         "payload": value,
-        "queue": shown(spec.queue),
+        "queue": without_tenant(spec.queue),
         "priority": spec.priority,
         "max_retries": spec.max_retries,
         "timeout_seconds": spec.timeout_ms / 1000,
@@ -533,8 +537,8 @@ def _request_fields(made: CurrentDefinition, payload: bytes) -> dict[str, Any]:
             notes.metadata or None,
         )
     if made.keys:
-        fields["keys"] = {shown(key.name): key.value for key in made.keys}
-        fields["costs"] = {shown(key.name): key.cost for key in made.keys}
+        fields["keys"] = {without_tenant(key.name): key.value for key in made.keys}
+        fields["costs"] = {without_tenant(key.name): key.cost for key in made.keys}
     if made.wants is not None:
         fields["resources"] = {name: parts / PARTS for name, parts in made.wants.resources} or None
         for name in PLACEMENT:

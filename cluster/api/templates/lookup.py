@@ -9,7 +9,7 @@ from __future__ import annotations
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError, refusal
 from cluster.machine.base.sorted_dict import Search
 from cluster.machine.command_results import Rejected
@@ -36,7 +36,7 @@ def _is_shared(row: Template) -> bool:
 def find(services: Services, name: str) -> Template:
     """Returns the caller's template of this name, or else a shared one. Raises ProblemError."""
     table = templates(services.raft.state)
-    row = table.find(own(name))
+    row = table.find(with_tenant(name))
     if row is None and WHO.get().tenant:
         row = table.find(name)
         row = row if row is not None and _is_shared(row) else None
@@ -81,7 +81,12 @@ def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
         if count % ITEMS_PER_YIELD == ITEMS_PER_YIELD - 1:
             yield
         row = table.find(name)
-        if row is not None and not is_mine(row) and _is_shared(row) and not table.find(own(name)):
+        if (
+            row is not None
+            and not is_mine(row)
+            and _is_shared(row)
+            and not table.find(with_tenant(name))
+        ):
             found.append(row)
     yield
     return sorted(found, key=lambda row: row.name)[:limit]
@@ -104,6 +109,8 @@ def version_of(row: Template, wanted: str | int | None) -> TemplateVersion:
     if found is None:
         kept = f"{row.versions[0].number} to {row.versions[-1].number}"
         tags = f", and the tags {', '.join(row.tags)}" if row.tags else ""
-        detail = f"template {shown(row.name)} has no version {wanted}: there are {kept}{tags}"
+        detail = (
+            f"template {without_tenant(row.name)} has no version {wanted}: there are {kept}{tags}"
+        )
         raise ProblemError("unknown_template", detail, pointer="/version")
     return found

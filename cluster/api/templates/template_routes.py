@@ -17,13 +17,13 @@ from cluster.api.access.role_permissions import (
     READ_TENANT,
     SUBMIT_JOBS,
 )
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import escape
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import job_routes
-from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_TTL, propose
 from cluster.api.pagination import NamesQuery, page_by_name
 from cluster.api.schedules import schedule_routes as schedules
@@ -41,10 +41,10 @@ from cluster.api.templates.validation_and_filling import (
     check,
     content_in,
     filled_request,
-    kept,
     off_loop,
     read_content,
     read_request,
+    stored_template,
     tag_of,
     try_request,
 )
@@ -98,7 +98,8 @@ def view_of(services: Services, row: Template, version: TemplateVersion) -> wire
     parameters = {name: _parameter_view(each) for name, each in content.parameters.items()}
     is_own = is_mine(row)
     return wire.TemplateView(
-        shown(row.name), kind, version.number, row.active, version.digest, content.description,
+        without_tenant(row.name), kind, version.number, row.active, version.digest,
+        content.description,
         parameters, getattr(content, kind), _tags(row, version.number) if is_own else [],
         [*row.shared] if is_own else [], time_field(row.changed_ms),
         "" if is_own else owner_of(services, row),
@@ -197,15 +198,15 @@ async def change(services: Services, command: Any) -> None:
 )  # fmt: skip
 async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.TemplateView:
     """A draft is not activated. Content that is already stored keeps its version number."""
-    wanted, services, name = call.body, call.services, own(call.path("name"))
+    wanted, services, name = call.body, call.services, with_tenant(call.path("name"))
     table = templates(services.raft.state)
     require_free(services, call.path("name"))
     require_below_count_limit("templates", name, table.by_name, ADDRESSES_MAX)
     if table.find(name) is None:  # Earlier releases accepted any name.
         check_label(call.path("name"), "/name")
     if wanted.source is not None and (fault := wire.tag_fault(wanted.source)):
-        raise refuse("/source", fault)
-    content = await off_loop(len(call.raw), kept, wanted)
+        raise validation_error("/source", fault)
+    content = await off_loop(len(call.raw), stored_template, wanted)
     await check(services, read_content(content))
     digest = await off_loop(len(content), digest_of, content)
     row, expected = table.find(name), wanted.if_version or 0
@@ -240,7 +241,7 @@ async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
     """A tagged version is never pruned."""
     row, tag = find_own(call.services, call.path("name")), call.path("tag")
     if fault := wire.tag_fault(tag):
-        raise refuse("/tag", fault)
+        raise validation_error("/tag", fault)
     version = version_of(row, call.body.version)
     await change(call.services, TagTemplate(row.name, tag, version.number))
     return view_of(call.services, find_own(call.services, call.path("name")), version)

@@ -79,10 +79,10 @@ def content_in(services: Services, row: Template, version: TemplateVersion) -> T
     data_keys = services.data_keys
     if not data_keys.is_on:
         return _read(version.content)
-    return _read(data_keys.opened(version.content, data_keys.owner_of(row.name)))
+    return _read(data_keys.decrypt(version.content, data_keys.owner_of(row.name)))
 
 
-def kept(request: TemplateContent) -> bytes:
+def stored_template(request: TemplateContent) -> bytes:
     """Returns the stored form of a template. Raises ProblemError if it is too large."""
     if is_far_too_large(request):
         raise ProblemError(
@@ -203,7 +203,7 @@ async def check(services: Services, content: TemplateContent) -> None:
             "validation", detail, pointer=f"/parameters/{escape(error.name)}/example"
         ) from None
     except ProblemError as problem:
-        raise await off_loop(size, _placed, content, kind, samples, problem) from None
+        raise await off_loop(size, _locate_error, content, kind, samples, problem) from None
 
 
 def _require_short_samples(content: TemplateContent, settings: Settings) -> None:
@@ -239,7 +239,7 @@ async def try_request(services: Services, kind: str, request: Any) -> None:
     extras_of(request)
 
 
-def _placed(
+def _locate_error(
     content: TemplateContent, kind: str, samples: dict[str, Any], problem: ProblemError
 ) -> ProblemError:
     """Points an error at the template's field, or at the parameter whose sample value fills that
@@ -257,7 +257,7 @@ def _placed(
                 "parameter bounds, choices or an example that fit"
             )
             return ProblemError(problem.code, detail, pointer=f"/parameters/{escape(name)}")
-    return problem.under(f"/{kind}")
+    return problem.with_pointer_prefix(f"/{kind}")
 
 
 def _abbreviated(value: Any) -> str:
@@ -282,7 +282,7 @@ def with_references(
         for name, value in values.items()
         if value == parameters[name].default or parameters[name].choices is not None
     }
-    return _spelled(made, filled(_marked(tree, marker), values | own), marker)
+    return _encode_payloads(made, filled(_marked(tree, marker), values | own), marker)
 
 
 def _marked(value: Any, marker: str) -> Any:
@@ -292,11 +292,13 @@ def _marked(value: Any, marker: str) -> Any:
     return msgspec.json.decode(references.filled(text, marked)) if names else value
 
 
-def _spelled(job: Any, marked: Any, marker: str) -> Any:
+def _encode_payloads(job: Any, marked: Any, marker: str) -> Any:
     """Converts the payloads in `job` to their stored text. `marked` is a copy of `job` in which the
     author's references carry the marker."""
     if isinstance(job, list):
-        return [_spelled(own, other, marker) for own, other in zip(job, marked, strict=True)]
+        return [
+            _encode_payloads(own, other, marker) for own, other in zip(job, marked, strict=True)
+        ]
     if not isinstance(job, dict):
         return job
     job = {**job}  # it may be the value of a parameter that is used elsewhere
@@ -309,7 +311,7 @@ def _spelled(job: Any, marked: Any, marker: str) -> Any:
             job[key] = Raw(markers.resolved_payload(text, marker))
     for key in NESTED_JOB_FIELDS:
         if key in job:
-            job[key] = _spelled(job[key], marked[key], marker)
+            job[key] = _encode_payloads(job[key], marked[key], marker)
     return job
 
 

@@ -11,7 +11,7 @@ from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
@@ -76,7 +76,7 @@ def _log(services: Services) -> UndoLog:
 
 def _view(log: UndoLog, entry: UndoEntry) -> UndoableView:
     pages = log.pages.get(entry.id, {}).values() if entry.action == "delete schedule" else ()
-    names = (shown(schedule_of(page.data).id) for page in pages if page.kind == "schedule")
+    names = (without_tenant(schedule_of(page.data).id) for page in pages if page.kind == "schedule")
     return UndoableView(
         str(entry.id), time_field(entry.at_ms), entry.action, entry.by, entry.jobs, entry.undone,
         entry.lost, entry.left, next(names, None),
@@ -123,7 +123,7 @@ async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
     if call.body.dry_run:
         return await _dry_run(services, entry, pages)
     with one_entry(entry.jobs, services.raft.feature_level) as report_count:
-        for some in _together(pages):
+        for some in _group_pages(pages):
             began_ms = services.clock.monotonic_ms()
             durations_s = await asyncio.gather(*(_take_back(call, page) for page in some))
             report_count((0,))
@@ -161,7 +161,7 @@ def _is_there(services: Services, page: UndoPage) -> bool:
     return _log(services).pages.get(page.undo_id, {}).get(page.number) is page
 
 
-def _together(pages: list[UndoPage]) -> Iterator[list[UndoPage]]:
+def _group_pages(pages: list[UndoPage]) -> Iterator[list[UndoPage]]:
     """Groups the pages of one request so that small pages share a log entry. The first page goes
     alone, because it writes the audit entry for all of them."""
     yield pages[:1]

@@ -35,13 +35,13 @@ def take(
     elif isinstance(frame, Steps):
         _save(services, worker_id, frame, put)
     else:
-        starts = [_begun(services, worker_id, item) for item in frame.items]
+        starts = [_new_function_facts(services, worker_id, item) for item in frame.items]
         put(
             encode(Begun(frame.seq, [created for created, _ in starts], [has for _, has in starts]))
         )
 
 
-def _begun(services: Services, worker_id: int, item: Held) -> tuple[int, bool]:
+def _new_function_facts(services: Services, worker_id: int, item: Held) -> tuple[int, bool]:
     """Returns a new function's creation time and whether it holds locks or limits. The time is 0 if
     the worker must ask over HTTP, for example because steps are already saved."""
     state = services.raft.state

@@ -105,7 +105,7 @@ class BadFrame(Exception):
 def decode(data: bytes) -> Incoming | None:
     """Decodes a frame. Returns None if its type is unknown to this release. Raises BadFrame."""
     if len(data) > LARGE_BYTES:
-        count, kind = _beginning(data)
+        count, kind = _peek_header(data)
         if count > FIELDS_MAX:
             raise BadFrame(
                 f"the worker's frame has too many fields: a frame has at most {FIELDS_MAX} fields"
@@ -118,7 +118,7 @@ def decode(data: bytes) -> Incoming | None:
     try:
         frame: Incoming = _decode(data)
     except msgspec.DecodeError as error:
-        _, kind = _beginning(data)
+        _, kind = _peek_header(data)
         if kind is not None and kind not in KNOWN:
             return None
         raise BadFrame(str(error)) from None
@@ -161,7 +161,7 @@ def held_in_parts(packed: Raw) -> Iterator[list[Attempt]]:
         raise BadFrame(f"{error} - at `$[1].running`") from None
 
 
-def _beginning(data: bytes) -> tuple[int, str | None]:
+def _peek_header(data: bytes) -> tuple[int, str | None]:
     """Returns a frame's field count and type from its first bytes, without a full decode."""
     parser = msgpack.Unpacker()
     parser.feed(data[:BEGINNING_BYTES])
@@ -186,10 +186,10 @@ def encode_brief(frame: Registered | Drain) -> bytes:
 
 def encode_jobs(rows: list[Assignment]) -> bytes:
     """Encodes a `jobs` frame. The last three fields are omitted where unused."""
-    return encode(("jobs", [_brief(row) for row in rows]))
+    return encode(("jobs", [_without_trailing_defaults(row) for row in rows]))
 
 
-def _brief(row: Assignment) -> Assignment | tuple[Any, ...]:
+def _without_trailing_defaults(row: Assignment) -> Assignment | tuple[Any, ...]:
     if row.logical is not None:
         return row
     return astuple(row)[: -1 if row.has_steps else -2 if row.checkpoint else -3]
@@ -237,7 +237,7 @@ def plain_nulls(
     """Rewrites explicit null payloads for a worker that cannot tell null from no payload."""
     return (
         [
-            replace(group, payloads=[_plain(payload) for payload in group.payloads])
+            replace(group, payloads=[_null_as_absent(payload) for payload in group.payloads])
             if NULL in group.payloads
             else group
             for group in groups
@@ -246,7 +246,7 @@ def plain_nulls(
     )
 
 
-def _plain(payload: bytes) -> bytes:
+def _null_as_absent(payload: bytes) -> bytes:
     return ABSENT if payload == NULL else payload
 
 

@@ -10,7 +10,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import sees_worker
 from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
@@ -45,7 +45,7 @@ def unknown_worker(worker_id: int) -> ProblemError:
 def is_without_key(services: Services, worker_id: int) -> bool:
     """Returns whether API keys are required and this worker has none. Such a worker runs only until
     the grace period ends."""
-    is_on = views.opening(services.raft.state) is not None
+    is_on = views.access_activation(services.raft.state) is not None
     return is_on and services.registry.lacks_key(worker_id)
 
 
@@ -70,7 +70,7 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
         slots=spec.slots,
         running=len(view.running),
         running_jobs=[*map(str, view.running[:RUNNING_SHOWN_MAX])],
-        queues=[*map(shown, spec.queues)],
+        queues=[*map(without_tenant, spec.queues)],
         tasks=spec.tasks,  # type: ignore[arg-type]  # a tuple is written like a list
         labels=spec.labels,
         last_seen_at=time_field(seen_ms or 0),
@@ -104,7 +104,7 @@ def find_worker(services: Services, worker_id: int) -> WorkerView:
 @routes.add("GET", "/v1/workers", "List workers in order of registration", need=READ_QUEUE)
 async def list_workers(call: Call[None, WorkersQuery]) -> wire.WorkersAnswer:
     limit, after_id = call.query.limit, decode_cursor(call.query.cursor)
-    found = views.workers(call.services.raft.state, after_id, limit + 1, WHO.get().seen)
+    found = views.workers(call.services.raft.state, after_id, limit + 1, WHO.get().visible_queues)
     answers = (worker_answer(call.services, view) for view in found[:limit])
     shown = await fitting_answers(call.services, answers)
     more = len(shown) < len(found)
@@ -159,7 +159,7 @@ async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
     that of the newest worker. Workers without a release are counted under null."""
     services, who, found = call.services, WHO.get(), dict[str, Counter[str]]()
     state, slices = services.raft.state, Slices(services.clock)
-    for row in reversed([*table.offering(state, COUNT_MAX)]):
+    for row in reversed([*table.first_workers(state, COUNT_MAX)]):
         await slices.step()
         if who.queues and not all(map(who.sees, row.spec.queues)):
             continue

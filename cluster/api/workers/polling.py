@@ -16,16 +16,16 @@ from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 from cluster.actors.services_for_api import AttemptError, Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
-from cluster.api.access.queue_scope import offered, require_this_cell
+from cluster.api.access.queue_scope import require_this_cell, served_queues
 from cluster.api.access.role_permissions import REPORT, WORK
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import when_left
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.output_limits import TOO_LARGE, Outputs
-from cluster.api.jobs.request_to_job_groups import ms
+from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, cut_log
 from cluster.api.workers.list_and_drain_routes import parse_own, unknown_worker
 from cluster.api.workers.record_cpu_and_memory import measure_end
@@ -80,11 +80,11 @@ ATTEMPTS_AT_ONCE = 100  # converted between yields
 async def register_worker(call: Call[WorkerRequest, Query]) -> web.Response:
     request, services = call.body, call.services
     ttl_s = services.settings.worker_ttl_seconds
-    require_this_cell(services, offered(request.queues))
+    require_this_cell(services, served_queues(request.queues))
     spec = WorkerSpec(
         request.name or "poll",
         request.slots,
-        offered(request.queues),
+        served_queues(request.queues),
         tuple(request.tasks),
         request.labels,
         round(ttl_s * 1000),
@@ -92,7 +92,7 @@ async def register_worker(call: Call[WorkerRequest, Query]) -> web.Response:
         "poll",
     )
     number = await services.polls.register(spec)
-    services.registry.has_shown(number, WHO.get().id)
+    services.registry.note_api_key(number, WHO.get().id)
     location = {"Location": f"/v1/workers/w{number}"}
     return respond(RegisteredAnswer(f"w{number}", ttl_s), 201, location)
 
@@ -103,7 +103,7 @@ def assignment_answer(job: Assignment) -> AssignmentAnswer:
         str(job.job_id),
         job.attempt,
         job.name,
-        shown(job.queue),
+        without_tenant(job.queue),
         Raw(payload),
         job.timeout_ms / 1000,
         time_field(job.deadline_ms),
@@ -119,7 +119,10 @@ def assignment_answer(job: Assignment) -> AssignmentAnswer:
 def _logical_time_of(job: Assignment) -> dict[str, str] | UnsetType:
     if job.logical is None:
         return UNSET
-    names = {"timezone": job.logical.timezone, "schedule_id": shown(job.logical.schedule_id)}
+    names = {
+        "timezone": job.logical.timezone,
+        "schedule_id": without_tenant(job.logical.schedule_id),
+    }
     return job.logical.texts() | names
 
 
@@ -149,7 +152,7 @@ async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
     except KeyError:
         raise unknown_worker(worker_id) from None
     if jobs:
-        call.proof.give()  # each was assigned by a log entry, and is handed out only once
+        call.proof.mark_proven()  # each was assigned by a log entry, and is handed out only once
     return PollAnswer([assignment_answer(job) for job in jobs])
 
 
@@ -174,7 +177,7 @@ async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
     registry.overrunning(worker_id, over)
     if body.cpu_cores is not None or body.memory_bytes is not None:
         registry.report_usage(worker_id, (body.cpu_cores, body.memory_bytes))
-    registry.has_shown(worker_id, WHO.get().id)
+    registry.note_api_key(worker_id, WHO.get().id)
     calls = [each for each in beat.stopping if may_finish(call.services.raft.state, each[0])]
     return HeartbeatAnswer(
         await attempt_answers(call.services, beat.gone),
@@ -283,7 +286,7 @@ async def fail(call: Call[FailRequest, Query]) -> None:
         request.error[:MESSAGE_CHARACTERS_MAX],
         request.retryable,
         cut_log(request.log),
-        None if request.retry_after_seconds is None else ms(request.retry_after_seconds),
+        None if request.retry_after_seconds is None else to_ms(request.retry_after_seconds),
         request.postpones,
     )
     measure_end(services, worker_id, job_id, attempt, request)

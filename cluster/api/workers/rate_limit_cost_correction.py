@@ -4,7 +4,7 @@ ones."""
 from __future__ import annotations
 
 from cluster.api.access.role_permissions import REPORT
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.jobs.lookup_and_listing import unknown_job
@@ -32,7 +32,7 @@ async def correct_costs(call: Call[UsedRequest, Query]) -> None:
     for name, cost in call.body.used.items():
         if loses_places(services.raft.state, job_id):
             return  # The estimate remains in effect.
-        command = CorrectCost(worker_id, job_id, attempt, own(name), cost)
+        command = CorrectCost(worker_id, job_id, attempt, with_tenant(name), cost)
         result = await services.proposer.propose(command)
         if result is Rejected.UNKNOWN_KEY:
             text = "the job has no such key: name it in `keys` when you submit it"

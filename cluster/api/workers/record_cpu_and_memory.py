@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from cluster.actors.proposals.proposer import Part
+from cluster.actors.proposals.proposer import Proposal
 from cluster.actors.services_for_api import NotLeader, Overloaded, Services
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.attempt_cpu_and_memory import AMOUNT_MAX, MeasureJobs
@@ -25,7 +25,7 @@ class _Measures:
     def __init__(self, raft: RaftState, worker_id: int, items: Sequence[MeasuredItem]) -> None:
         self._raft, self._worker_id, self._items = raft, worker_id, items
 
-    def parts(self) -> list[Part]:
+    def build(self) -> list[Proposal]:
         items, jobs = self._items, self._raft.state.tables.jobs
         rows = [jobs.row(item.job_id) if item.took_ms else None for item in items]
         now_ms = self._raft.now_ms  # read as late as possible; the entry's time is taken next
@@ -53,7 +53,7 @@ def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -
         return
     services.registry.completions.start_new_command()
     try:
-        services.proposer.propose_late(_Measures(services.raft, worker_id, items))
+        services.proposer.propose_lazily(_Measures(services.raft, worker_id, items))
     except (NotLeader, Overloaded):
         return
 

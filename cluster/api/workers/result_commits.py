@@ -29,7 +29,7 @@ OVERLOAD_PAUSE_SECONDS = 0.1
 SCANNED_AT_ONCE_BYTES = 256 << 10  # output bytes checked between yields: about 6 ms at worst
 
 
-class ReportIntake:
+class ResultCommitter:
     """The result pipeline of one connection. `items` counts the unacknowledged results. `has_ended`
     means that no more results are committed, because a commit failed or `stop` was called."""
 
@@ -55,12 +55,12 @@ class ReportIntake:
         # None stands for an empty list, so idle connections give the garbage collector less to
         # scan.
         self._waiting: list[Results] | None = None
-        self._taken: Sequence[Results] = ()  # in flight
+        self._in_flight: Sequence[Results] = ()  # in flight
         self._refused: list[int] | None = None  # stale ids from earlier parts of a split frame
         self._tries_left = 0
         self._retry: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
-        self._moved: asyncio.Future[None] | None = None
+        self._progress: asyncio.Future[None] | None = None
 
     def add(self, frame: Results) -> None:
         if self.has_ended:
@@ -68,18 +68,18 @@ class ReportIntake:
         self.items += len(frame.ids)
         items_max = FRAME_RESULTS_MAX if isinstance(frame, Completed) else ENDS_MAX
         for part in frame_codec.parts(frame, items_max):
-            if not self._taken:
-                self._begin((part,))
+            if not self._in_flight:
+                self._start_commit((part,))
             elif self._waiting is None:
                 self._waiting = [part]
             else:
                 self._waiting.append(part)
 
-    async def moved(self) -> None:
+    async def wait_for_progress(self) -> None:
         """Waits until more results are committed or a commit has failed."""
-        if self._moved is None:
-            self._moved = asyncio.get_running_loop().create_future()
-        await asyncio.shield(self._moved)
+        if self._progress is None:
+            self._progress = asyncio.get_running_loop().create_future()
+        await asyncio.shield(self._progress)
 
     def stop(self) -> None:
         """Stops committing and acknowledging. The command in flight may still be committed."""
@@ -92,7 +92,7 @@ class ReportIntake:
 
     # -- one command after the other -------------------------------------------------------------
 
-    def _next(self, waiting: list[Results]) -> None:
+    def _commit_waiting(self, waiting: list[Results]) -> None:
         """Proposes the oldest waiting frame and the following frames of its type, up to a limit."""
         kind, items, count = type(waiting[0]), 0, 0
         items_max = RESULTS_MERGED_MAX if kind is Completed else ENDS_MAX
@@ -102,18 +102,18 @@ class ReportIntake:
             items += len(frame.ids)
             count += 1
         self._waiting = waiting[count:] or None
-        self._begin(waiting[:count])
+        self._start_commit(waiting[:count])
 
-    def _begin(self, frames_taken: Sequence[Results]) -> None:
-        self._taken = frames_taken
+    def _start_commit(self, frames: Sequence[Results]) -> None:
+        self._in_flight = frames
         self._tries_left = OVERLOAD_TRIES_MAX
         self._propose()
 
     def _propose(self) -> None:
         self._tries_left -= 1
-        done = _joined(self._taken)
-        if done is None or self._has_fault(done):
-            self._task = asyncio.create_task(self._commit_in_task(self._taken))
+        done = _merge_successes(self._in_flight)
+        if done is None or self._needs_slow_check(done):
+            self._task = asyncio.create_task(self._commit_in_task(self._in_flight))
             return
         if self.measures is not None:
             self.measures.before_ends(done.job_ids)
@@ -128,24 +128,24 @@ class ReportIntake:
 
     def on_applied(self, refused: list[int]) -> None:
         """Acknowledges the committed frames and starts the next. `refused` lists stale job ids."""
-        taken, self._taken = self._taken, ()
+        frames, self._in_flight = self._in_flight, ()
         if self.has_ended:
             return
         stale = set(refused)
-        for frame in taken:
+        for frame in frames:
             ids = frame.ids
             self.items -= len(ids)
-            mine = [job_id for job_id in ids if job_id in stale] if stale else []
+            stale_ids = [job_id for job_id in ids if job_id in stale] if stale else []
             if self._refused:
-                mine = self._refused + mine
+                stale_ids = self._refused + stale_ids
             if frame.seq == frame_codec.PART:
-                self._refused = mine or None
+                self._refused = stale_ids or None
             else:
                 self._refused = None
-                self._put(encode(Ack(frame.seq, mine)))
+                self._put(encode(Ack(frame.seq, stale_ids)))
         self._notify_progress()
         if self._waiting is not None:
-            self._next(self._waiting)
+            self._commit_waiting(self._waiting)
 
     def failed(self, error: Exception) -> None:
         """Handles a failed proposal: retries it if the proposer was overloaded, or else stops."""
@@ -160,13 +160,13 @@ class ReportIntake:
         self._ended(error)
 
     def _notify_progress(self) -> None:
-        moved, self._moved = self._moved, None
-        if moved is not None and not moved.done():
-            moved.set_result(None)
+        progress, self._progress = self._progress, None
+        if progress is not None and not progress.done():
+            progress.set_result(None)
 
     # -- what is rare ----------------------------------------------------------------------------
 
-    def _has_fault(self, done: Completed) -> bool:
+    def _needs_slow_check(self, done: Completed) -> bool:
         """Returns whether the slow path is needed: an output is invalid or slow to check."""
         if not done.outputs:
             return False
@@ -177,20 +177,20 @@ class ReportIntake:
             fault_of(output, self._output_max_bytes) for output in done.outputs
         )
 
-    async def _commit_in_task(self, taken: Sequence[Results]) -> None:
+    async def _commit_in_task(self, frames: Sequence[Results]) -> None:
         try:
-            refused = await self._commit(taken)
+            refused = await self._commit(frames)
         except Exception as error:  # The worker waits for a response, whatever the error.
             self.failed(error)
         else:
             self.on_applied(refused)
 
-    async def _commit(self, taken: Sequence[Results]) -> list[int]:
+    async def _commit(self, frames: Sequence[Results]) -> list[int]:
         """Commits frames of one type and returns the ids of the rejected jobs."""
         registry, worker_id = self._registry, self._worker_id
         errors: list[AttemptError] = []
         held: list[Held] = []
-        for frame in taken:
+        for frame in frames:
             if self.measures is not None:
                 self.measures.before_ends(frame.ids)
             match frame:
@@ -204,10 +204,10 @@ class ReportIntake:
             return await registry.release(
                 worker_id, [h.job_id for h in held], [h.attempt for h in held]
             )
-        done = _joined(taken)
-        return await self._commit_kept(done) if done is not None else []
+        done = _merge_successes(frames)
+        return await self._commit_successes(done) if done is not None else []
 
-    async def _commit_kept(self, done: Completed) -> list[int]:
+    async def _commit_successes(self, done: Completed) -> list[int]:
         """Commits successes. A job with an invalid output fails permanently; the others
         complete."""
         faults = await self._faults(done)
@@ -236,9 +236,9 @@ class ReportIntake:
         return faults
 
 
-def _joined(taken: Sequence[Results]) -> Completed | None:
+def _merge_successes(frames: Sequence[Results]) -> Completed | None:
     """Merges the `Completed` frames into one. Returns None if there are no successes."""
-    done = [frame for frame in taken if isinstance(frame, Completed)]
+    done = [frame for frame in frames if isinstance(frame, Completed)]
     combined = frame_codec.joined(done) if done else None
     return combined if combined is not None and combined.job_ids else None
 

@@ -12,7 +12,7 @@ from msgspec import Meta
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown
+from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.insight.scaling.recommendation_service import Scaling, names_of
@@ -49,12 +49,12 @@ async def pools_of(
     for (label, queues, tasks), need in found.items():
         await slices.step()
         if all(map(who.sees, queues)):
-            seen[label, tuple(map(shown, queues)), tasks] = need
+            seen[label, tuple(map(without_tenant, queues)), tasks] = need
     names = names_of(seen)
     return {names[key]: seen[key] for key in sorted(seen, key=names.__getitem__)}
 
 
-async def _only(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
+async def _need_of_pool(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
     """Returns the need of the pool with this name. Raises unknown_pool or ambiguous_pool."""
     pools = await pools_of(scaling, target_s)
     if name not in pools:  # Its first workers may have just registered.
@@ -94,7 +94,7 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     if call.query.pool is None:
         pools = every = await pools_of(scaling, target_s)
     else:
-        pools = {call.query.pool: await _only(scaling, call.query.pool, target_s)}
+        pools = {call.query.pool: await _need_of_pool(scaling, call.query.pool, target_s)}
         every = await pools_of(scaling, target_s)
     slots, slices = call.query.worker_slots or 0, Slices(call.services.clock)
     views = list[wire.PoolView]()
@@ -127,19 +127,19 @@ def view_of(
     counted_in: Mapping[str, str] = {},
     minimum: int = 0,
 ) -> wire.PoolView:
-    pool, why = need.pool, _why(need, counted_in)
+    pool, why = need.pool, _explain_need(need, counted_in)
     slots = max(need.wanted_slots, math.ceil(round(minimum * pool.slots_each(worker_slots), 2)))
     if minimum:
         why += f"; minimum at this time of day: {minimum}"
     return wire.PoolView(
-        name, [*map(shown, pool.key[1])], slots, pool.slots, pool.busy,
+        name, [*map(without_tenant, pool.key[1])], slots, pool.slots, pool.busy,
         max(need.wanted_workers(worker_slots), minimum), pool.workers, round(need.waiting),
         round(need.due), need.held.total(), sorted(need.held), round(need.work_s, 1),
         need.lead_ms / 1000, why, round(need.expected_slots), minimum,
     )  # fmt: skip
 
 
-def _why(need: SlotDemand, counted_in: Mapping[str, str]) -> str:
+def _explain_need(need: SlotDemand, counted_in: Mapping[str, str]) -> str:
     reasons = [f"busy slots: {need.pool.busy}"] if need.pool.busy else []
     if need.waiting:
         reasons.append(f"jobs that wait: {need.waiting:.0f}")
@@ -172,7 +172,7 @@ def _why(need: SlotDemand, counted_in: Mapping[str, str]) -> str:
 )
 async def release_workers(call: Call[wire.PoolReleaseRequest, Query]) -> wire.ReleasedAnswer:
     services, body = call.services, call.body
-    key = (await _only(services.scaling, body.pool)).pool.key
+    key = (await _need_of_pool(services.scaling, body.pool)).pool.key
     left = await services.scaling.release(key, body.count or 1, keep=body.keep)
     return wire.ReleasedAnswer(
         [wire.ReleasedView(f"w{row.id}", row.spec.name, len(row.running)) for row in left]

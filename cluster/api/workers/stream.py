@@ -1,9 +1,8 @@
 """GET /v1/workers/stream: one WebSocket per worker, which pushes jobs and receives results.
 
-The connection only translates frames. The registry acts on them, and a `ReportIntake` commits the
-results. A worker that stops reading is disconnected. If a worker sends results faster than they can
-be committed, the connection stops reading from it.
-"""
+The connection only translates frames. The registry acts on them, and a `ResultCommitter` commits
+the results. A worker that stops reading is disconnected. If a worker sends results faster than they
+can be committed, the connection stops reading from it."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import SEND_AWAY_S
 from cluster.api.access.principals import WHO, Keyring, credential_in
-from cluster.api.access.queue_scope import offered, require_this_cell, sees_worker
+from cluster.api.access.queue_scope import require_this_cell, sees_worker, served_queues
 from cluster.api.access.role_permissions import WORK
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
@@ -32,7 +31,7 @@ from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.api.workers import frame_codec
 from cluster.api.workers.frame_codec import BadFrame, Results
 from cluster.api.workers.record_cpu_and_memory import StreamMeasures
-from cluster.api.workers.result_commits import ReportIntake
+from cluster.api.workers.result_commits import ResultCommitter
 from cluster.machine.durable.cleanup_on_cancel import may_finish
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
@@ -80,7 +79,7 @@ async def worker_stream(call: Call[None, Query]) -> web.StreamResponse:
             "this address is for workers, and accepts only a WebSocket connection",
         )
     await socket.prepare(request)
-    connection = Connection(services, socket, request)
+    connection = WorkerConnection(services, socket, request)
     # Shielded, so that received results are committed even if the server cancels the request.
     connection.task = asyncio.create_task(_serve(connection, request.app[CONNECTIONS]))
     await asyncio.shield(connection.task)
@@ -95,7 +94,7 @@ async def _chunks(items: list[T]) -> AsyncIterator[list[T]]:
         yield items[start : start + REPORTS_AT_ONCE]
 
 
-async def _serve(connection: Connection, connections: set[Any]) -> None:
+async def _serve(connection: WorkerConnection, connections: set[Any]) -> None:
     connections.add(connection)
     try:
         await connection.serve()
@@ -110,7 +109,7 @@ async def close_all(app: web.Application) -> None:
         connection.close_moved(connection.services.raft.leader_http)
 
 
-class Connection:
+class WorkerConnection:
     """One worker's socket, and the sink that the registry writes to."""
 
     def __init__(
@@ -125,52 +124,52 @@ class Connection:
         self._keyring = request.app[KEYRING]
         self._credential = credential_in(request.headers)
         self._prefix = WHO.get().prefix
-        self._why_leaving = ""  # set when the worker's API key is no longer valid
+        self._drain_reason = ""  # set when the worker's API key is no longer valid
         self._sent_goodbye = False
-        self._columns = False  # The worker accepts columnar job frames.
-        self._nulls = False  # The worker distinguishes a null payload from none.
-        self._wakes = False  # The worker accepts `woken` frames for durable functions.
-        self._origins = False  # The worker accepts trace context in payloads.
+        self._accepts_columns = False  # The worker accepts columnar job frames.
+        self._accepts_nulls = False  # The worker distinguishes a null payload from none.
+        self._accepts_woken = False  # The worker accepts `woken` frames for durable functions.
+        self._accepts_trace_context = False  # The worker accepts trace context in payloads.
         self._member_changes = request.app[MEMBER_CHANGES]
         self._ttl_s = services.settings.worker_ttl_seconds
         self._outbox = FrameQueue(socket, request.transport, self._ttl_s)
-        self._intake: ReportIntake | None = None  # set after registration
+        self._committer: ResultCommitter | None = None  # set after registration
 
     # -- Sink: called by the registry, never blocks ------------------------------------------------
 
     def send_jobs(self, jobs: Assigned) -> None:
-        groups, rest = jobs.columns() if self._columns else ([], jobs.rows())
-        if not self._wakes:
-            rest = self._without_functions(rest)
+        groups, rows = jobs.columns() if self._accepts_columns else ([], jobs.rows())
+        if not self._accepts_woken:
+            rows = self._without_functions(rows)
         if self._prefix:
             groups = [replace(each, queue=self._name_in_tenant(each.queue)) for each in groups]
-            rest = [*map(self._in_tenant, rest)]
-        if not self._origins:
-            groups, rest = frame_codec.without_origins(groups, rest)
-        if not self._nulls:
-            groups, rest = frame_codec.plain_nulls(groups, rest)
+            rows = [*map(self._in_tenant, rows)]
+        if not self._accepts_trace_context:
+            groups, rows = frame_codec.without_origins(groups, rows)
+        if not self._accepts_nulls:
+            groups, rows = frame_codec.plain_nulls(groups, rows)
         for group in groups:
             if sum(map(len, group.payloads)) <= frame_codec.JOBS_BYTES_MAX:
                 self._outbox.put(encode(group))
             else:
-                rest += frame_codec.rows_of(group)
-        if sum(len(row.payload) for row in rest) <= frame_codec.JOBS_BYTES_MAX:
-            if rest:
-                self._outbox.put(frame_codec.encode_jobs(rest))
+                rows += frame_codec.rows_of(group)
+        if sum(len(row.payload) for row in rows) <= frame_codec.JOBS_BYTES_MAX:
+            if rows:
+                self._outbox.put(frame_codec.encode_jobs(rows))
             return
-        for part in frame_codec.in_parts(rest):  # encoded on sending, to avoid copies in the queue
+        for part in frame_codec.in_parts(rows):  # encoded on sending, to avoid copies in the queue
             self._outbox.put_later(partial(frame_codec.encode_jobs, part))
 
     def _without_functions(self, rows: list[from_node.Assignment]) -> list[from_node.Assignment]:
         """Filters out and postpones jobs with saved steps, which an old worker would run again."""
         refused = [row for row in rows if row.has_steps]
-        if refused and self._intake is not None:
-            self._intake.add(frame_codec.deferral_frame(refused, self.worker_id, ELSEWHERE_MS))
+        if refused and self._committer is not None:
+            self._committer.add(frame_codec.deferral_frame(refused, self.worker_id, ELSEWHERE_MS))
             seconds = 2 * ELSEWHERE_MS / 1000
-            asyncio.get_running_loop().call_later(seconds, self._give_back, len(refused))
+            asyncio.get_running_loop().call_later(seconds, self._refund_credit, len(refused))
         return [row for row in rows if not row.has_steps]
 
-    def _give_back(self, credit: int) -> None:
+    def _refund_credit(self, credit: int) -> None:
         """Restores the credit of postponed jobs. It runs after they are due again, so that they do
         not return to this worker."""
         session = self._registry.sessions.get(self.worker_id)
@@ -186,12 +185,12 @@ class Connection:
         self._outbox.put(encode(from_node.Stop(attempts, calls) if calls else ("stop", attempts)))
 
     def send_woken(self, attempts: list[Attempt]) -> None:
-        if self._wakes:
+        if self._accepts_woken:
             self._outbox.put(encode(from_node.Woken(attempts)))
 
     def send_drain(self) -> None:
         advice = "restart the worker with a valid key, in QUORATE_KEY or with --key-file"
-        why = f"{self._why_leaving}: {advice}" if self._why_leaving else ""
+        why = f"{self._drain_reason}: {advice}" if self._drain_reason else ""
         self._outbox.put(frame_codec.encode_brief(from_node.Drain(why)))
 
     def note_activity(self) -> None:
@@ -211,7 +210,7 @@ class Connection:
         """Removes the worker's tenant prefix from a queue name."""
         return queue.removeprefix(self._prefix)
 
-    def is_welcome(self) -> bool:
+    def check_api_key(self) -> bool:
         """Returns whether the connection's API key is still valid, and closes it if not."""
         if "work" in self._keyring.connected(self._credential).rights:
             return True
@@ -220,16 +219,16 @@ class Connection:
         )
         return False
 
-    async def _finish_with_key(self) -> None:
+    async def _drain_if_key_ended(self) -> None:
         """Drains the worker if its key has expired or is now required, so that its jobs finish."""
         who = self._keyring.connected(self._credential)
-        if not self._why_leaving and self._keyring.has_ended(who):
+        if not self._drain_reason and self._keyring.has_ended(who):
             why = (
                 "its key has expired"
                 if who.id
                 else "it has no key, and the cluster now requires one"
             )
-            self._why_leaving = why
+            self._drain_reason = why
             log.warning("worker w%d finishes its jobs and leaves: %s", self.worker_id, why)
             await self._registry.drain(self.worker_id)
 
@@ -277,7 +276,7 @@ class Connection:
         if len(message.data) > frame_codec.LARGE_BYTES:
             await asyncio.sleep(0)
         try:
-            queues = offered(offer.queues)
+            queues = served_queues(offer.queues)
             require_this_cell(self.services, queues)
         except ProblemError as problem:
             if problem.code == "not_ready":  # After `bad_frame`, a worker gives up its jobs.
@@ -304,16 +303,16 @@ class Connection:
         for some in frame_codec.held_in_parts(offer.running):
             running += some
             await asyncio.sleep(0)
-        self._columns = wire.COLUMNS in offer.speaks
-        self._nulls = wire.NULLS in offer.speaks
-        self._origins = wire.ORIGINS in offer.speaks
-        self._wakes = wire.WAKING in offer.speaks
+        self._accepts_columns = wire.COLUMNS in offer.speaks
+        self._accepts_nulls = wire.NULLS in offer.speaks
+        self._accepts_trace_context = wire.ORIGINS in offer.speaks
+        self._accepts_woken = wire.WAKING in offer.speaks
         self.worker_id, drop = await self._registry.register(spec, known_id, running, self)
-        self._registry.has_shown(self.worker_id, WHO.get().id)
-        self._intake = ReportIntake(
+        self._registry.note_api_key(self.worker_id, WHO.get().id)
+        self._committer = ResultCommitter(
             self._registry, self.worker_id,
             Outputs(self.services.raft, self.services.settings.output_max_bytes),
-            self._outbox.put, self._results_end,
+            self._outbox.put, self._on_commit_failed,
         )  # fmt: skip
         speaks = [each for each in wire.OF_NODES if each in offer.speaks]
         if self.services.settings.traces_to and TRACES in offer.speaks:
@@ -338,11 +337,11 @@ class Connection:
                 if message.type is WSMsgType.TEXT:
                     raise BadFrame("frames must be binary, not text")
                 return
-            if not self.is_welcome():
+            if not self.check_api_key():
                 return
-            await self._finish_with_key()
+            await self._drain_if_key_ended()
             self._outbox.note_activity()
-            registry.seen(worker_id)
+            registry.note_alive(worker_id)
             frame = frame_codec.decode(message.data)
             if len(message.data) > frame_codec.LARGE_BYTES:
                 await asyncio.sleep(0)
@@ -355,26 +354,26 @@ class Connection:
         worker_id = self.worker_id
         match frame:
             case from_worker.Done():
-                await self._take_done(frame)
+                await self._on_done(frame)
             case from_worker.Completed() | from_worker.Failed() | from_worker.Released():
-                await self._take_results(frame)
+                await self._on_results(frame)
             case from_worker.Credit():
                 self._registry.grant(worker_id, frame.count)
             case from_worker.Progress() | from_worker.Log() | from_worker.Usage():
-                await self._take_live_reports(frame)
+                await self._on_live_reports(frame)
             case from_worker.Checkpoint():
                 await self._save_checkpoints(frame)
             case from_worker.Pieces():
-                self._take_chunks(frame)
+                self._on_chunks(frame)
             case from_worker.Steps() | from_worker.Begin():
                 from cluster.api.workers import durable_step_frames
 
                 durable_step_frames.take(self.services, worker_id, frame, self._outbox.put)
             case from_worker.Measured():
-                intake = self._intake
-                assert intake is not None
-                intake.measures = intake.measures or StreamMeasures(self.services, worker_id)
-                intake.measures.take(frame.items)
+                committer = self._committer
+                assert committer is not None
+                committer.measures = committer.measures or StreamMeasures(self.services, worker_id)
+                committer.measures.take(frame.items)
             case from_worker.Over():
                 self._registry.overrunning(worker_id, [(i.job_id, i.attempt) for i in frame.items])
             case from_worker.Drain():
@@ -384,13 +383,13 @@ class Connection:
             case from_worker.Register():
                 raise BadFrame("a connection may send only one register frame")
 
-    async def _take_done(self, frame: from_worker.Done) -> None:
+    async def _on_done(self, frame: from_worker.Done) -> None:
         for part in frame_codec.columns_of(frame, DONE_AT_ONCE):
-            await self._take_results(part)
+            await self._on_results(part)
             if part.seq == frame_codec.PART:
                 await asyncio.sleep(0)
 
-    async def _take_live_reports(
+    async def _on_live_reports(
         self, frame: from_worker.Progress | from_worker.Log | from_worker.Usage
     ) -> None:
         """Passes progress reports, live log lines or the worker's resource use to the registry."""
@@ -412,7 +411,7 @@ class Connection:
             items = [(i.job_id, i.attempt, i.state) for i in frame.items]
             await self._registry.checkpoint(self.worker_id, items)
 
-    def _take_chunks(self, frame: from_worker.Pieces) -> None:
+    def _on_chunks(self, frame: from_worker.Pieces) -> None:
         """Stores stream chunks, but only from the worker's current session. A worker resends all
         chunks after it registers, and chunks from an older session would lack their
         predecessors."""
@@ -425,19 +424,19 @@ class Connection:
             raise BadFrame(str(error)) from None
         self._outbox.put(encode(from_node.Ack(frame.seq)))
 
-    async def _take_results(self, frame: Results) -> None:
+    async def _on_results(self, frame: Results) -> None:
         """Queues results for commit, and stops reading while too many are waiting."""
         if frame.credit:
             # The slots are free whatever becomes of the commit.
             self._registry.grant(self.worker_id, frame.credit)
-        intake = self._intake
-        assert intake is not None
-        intake.add(frame)
-        if intake.items > RESULTS_WAITING_MAX:
-            while intake.items > RESULTS_WAITING_MAX // 2 and not intake.has_ended:
-                await intake.moved()
+        committer = self._committer
+        assert committer is not None
+        committer.add(frame)
+        if committer.items > RESULTS_WAITING_MAX:
+            while committer.items > RESULTS_WAITING_MAX // 2 and not committer.has_ended:
+                await committer.wait_for_progress()
 
-    def _results_end(self, error: Exception) -> None:
+    def _on_commit_failed(self, error: Exception) -> None:
         """Closes the connection after a failed commit. The results were not acknowledged, so the
         worker resends them when it reconnects to the leader."""
         match error:
@@ -474,9 +473,9 @@ class Connection:
     async def _end(self, writer: asyncio.Task[None]) -> None:
         """Commits the received results, notifies the registry and closes the socket."""
         self._member_changes.forget(self._send_members)
-        if self._intake is not None:
-            await self._finish_intake(self._intake)
-            self._intake = None  # breaks the reference cycle with this connection
+        if self._committer is not None:
+            await self._finish_commits(self._committer)
+            self._committer = None  # breaks the reference cycle with this connection
         if self.worker_id:
             # Disconnect first. Otherwise the registry would send `moved`, which makes a departing
             # worker reconnect.
@@ -488,10 +487,10 @@ class Connection:
         await writer
         await self._socket.close()
 
-    async def _finish_intake(self, intake: ReportIntake) -> None:
-        while intake.items and not intake.has_ended and not self._outbox.closing:
-            await intake.moved()
-        intake.stop()
+    async def _finish_commits(self, committer: ResultCommitter) -> None:
+        while committer.items and not committer.has_ended and not self._outbox.closing:
+            await committer.wait_for_progress()
+        committer.stop()
 
 
 # -- frame queue -----------------------------------------------------------------------------------

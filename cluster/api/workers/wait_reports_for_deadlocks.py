@@ -15,7 +15,7 @@ from cluster.actors.workers.deadlock_detector import (
 )
 from cluster.actors.workers.live_progress_and_logs import Awaited
 from cluster.api.access.role_permissions import REPORT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_job_id, require_seen
@@ -57,7 +57,7 @@ async def tell_wait(call: Call[WaitsRequest, Query]) -> None:
     is_running = services.registry.runs(worker_id, waiter, attempt)
     require_accepted(services, waiter, [] if is_running else [waiter])
     if body.lock is not None:
-        _record_wait(services, waiter, own(body.lock), body)
+        _record_wait(services, waiter, with_tenant(body.lock), body)
     if body.job_id is not None:
         job_id = parse_job_id(body.job_id)
         await require_seen(services, job_id)
@@ -73,7 +73,7 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
     )
     if body.is_over:
         return
-    circle = DeadlockSearch(state, services.registry, live).circle(waiter, awaited)
+    circle = DeadlockSearch(state, services.registry, live).find_cycle(waiter, awaited)
     if not circle:
         return
     crowd = len(live.awaited)
@@ -95,7 +95,9 @@ def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsR
 def _steps(state: State, circle: Sequence[WaitTarget]) -> Iterator[str]:
     for one, other in pairwise(circle):
         if isinstance(one, (str, PermitRequest)):
-            yield f"job {other} has lock {shown(one if isinstance(one, str) else one.lock)}"
+            yield (
+                f"job {other} has lock {without_tenant(one if isinstance(one, str) else one.lock)}"
+            )
             continue
         if isinstance(one, ExhaustedResource):
             yield f"job {other} has {'one' if len(one.jobs) > 1 else 'it'}"
@@ -110,16 +112,18 @@ def _steps(state: State, circle: Sequence[WaitTarget]) -> Iterator[str]:
             row.state == lifecycle.RUNNING or state.tables.functions.is_away(row.id, row.attempt)
         )
         if isinstance(other, ExhaustedResource):
-            yield f"job {one} needs {_place(other)}"
+            yield f"job {one} needs {_describe_resource(other)}"
         elif isinstance(other, PermitRequest):
-            yield f"job {one} needs {other.number} places of lock {shown(other.lock)}"
+            yield f"job {one} needs {other.number} places of lock {without_tenant(other.lock)}"
         elif isinstance(other, str):
-            yield f"job {one} {'waits for' if is_begun else 'needs'} lock {shown(other)}"
+            yield f"job {one} {'waits for' if is_begun else 'needs'} lock {without_tenant(other)}"
         elif is_begun:
             yield f"job {one} waits for job {other}"
         else:
             yield f"job {one} starts after job {other}"
 
 
-def _place(taken: ExhaustedResource) -> str:
-    return PLACES.get(taken.kind, f"a place for {taken.kind} {{}}").format(shown(taken.name))
+def _describe_resource(taken: ExhaustedResource) -> str:
+    return PLACES.get(taken.kind, f"a place for {taken.kind} {{}}").format(
+        without_tenant(taken.name)
+    )

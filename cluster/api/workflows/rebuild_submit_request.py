@@ -40,7 +40,7 @@ def request_of(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
     """Return the request, or None if no request gives the same plans. Its JSON has no line breaks.
     Names keep their tenant's prefix, so the request needs an API key without a tenant."""
     plans = _comparable(command.steps, decrypt)
-    request = _given(
+    request = _nonempty(
         name=command.name,
         steps=_steps(plans, ""),
         key=command.key,
@@ -48,7 +48,7 @@ def request_of(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
         timeout_seconds=seconds_or_none(command.timeout_ms),
     )
     if (logical := getattr(command, "logical", None)) is not None:
-        request["logical_time"] = _given(
+        request["logical_time"] = _nonempty(
             nominal_at=time_text(logical.nominal_ms), interval_start=time_text(logical.start_ms),
             timezone=logical.timezone, schedule_id=logical.schedule_id,
         )  # fmt: skip
@@ -60,7 +60,7 @@ def request_of(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
     return request if _comparable(again, lambda text: text) == plans else None
 
 
-def _given(**fields: Any) -> Fields:
+def _nonempty(**fields: Any) -> Fields:
     return {name: value for name, value in fields.items() if value}
 
 
@@ -131,13 +131,13 @@ def _steps(plans: Sequence[StepPlan], prefix: str) -> list[Fields]:
             waiting = plan
         after = [edge for edge in waiting.after if plans[edge.step].id.startswith(prefix)]
         edges = [_edge(edge, plans[edge.step].id.removeprefix(prefix)) for edge in after]
-        links = _given(after=edges, join=edges and waiting.join)
+        links = _nonempty(after=edges, join=edges and waiting.join)
         steps.append({"id": plan.id.removeprefix(prefix), **fields, **links})
     return steps
 
 
 def _edge(edge: Edge, step_id: str) -> Fields:
-    fields = _given(step=step_id, on=edge.on, at_least=edge.at_least)
+    fields = _nonempty(step=step_id, on=edge.on, at_least=edge.at_least)
     if (when := edge.when) is not None:
         fields["when"] = {"pointer": when.pointer, "op": when.comparison, "value": when.value}
     return fields
@@ -145,7 +145,9 @@ def _edge(edge: Edge, step_id: str) -> Fields:
 
 def _wait(plan: StepPlan, wait: Wait) -> Fields:
     limit = {"timeout_seconds" if wait.event else "seconds": seconds_or_none(wait.limit_ms)}
-    wanted = _given(event=wait.event, consume=wait.takes, until=time_text(wait.until_ms), **limit)
+    wanted = _nonempty(
+        event=wait.event, consume=wait.takes, until=time_text(wait.until_ms), **limit
+    )
     return {"queue": plan.spec.queue, "wait_for": wanted}
 
 
@@ -162,4 +164,4 @@ def _job(plan: StepPlan, plans: Sequence[StepPlan], prefix: str) -> Fields:
         fields["each"] = plans[plan.each].id.removeprefix(prefix)
     elif plan.items:
         fields["each"] = Raw(plan.items)
-    return fields | _given(max_parallel=plan.max_parallel, undo=callback_answer(plan.undo))
+    return fields | _nonempty(max_parallel=plan.max_parallel, undo=callback_answer(plan.undo))

@@ -18,7 +18,7 @@ from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import room_for_jobs
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import find as find_schedule
 from cluster.api.schedules.runs_by_date import (
     Period,
@@ -135,7 +135,7 @@ def _require_step(flow: Workflow, step_id: str, pointer: str) -> int:
         return ids.index(step_id)
     close = get_close_matches(step_id[:100], ids, 1)
     hint = f"Did you mean {close[0]!r}?" if close else f"Its steps are {_listed(ids)}."
-    raise refuse(pointer, f"Workflow {flow.id} has no step {step_id[:100]!r}. {hint}")
+    raise validation_error(pointer, f"Workflow {flow.id} has no step {step_id[:100]!r}. {hint}")
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -184,10 +184,12 @@ async def _runs_in(
         detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
         raise ProblemError("conflict", detail)
     if not records:
-        raise refuse("/from", "The schedule has no run in this range. Backfill it to start some.")
+        raise validation_error(
+            "/from", "The schedule has no run in this range. Backfill it to start some."
+        )
     flows = [*filter(None, (tables.workflows.by_id.get(record.run_id) for record in records))]
     if len(records) > RUNS_MAX or sum(len(flow.steps) for flow in flows) > STEPS_IN_RUNS_MAX:
-        raise refuse(
+        raise validation_error(
             "/to",
             f"The range has {len(records):,} runs with "
             f"{sum(len(flow.steps) for flow in flows):,} steps. "
@@ -225,7 +227,7 @@ async def _check_steps(
         ids = {plan.id for plan in flow.plans}
         unseen -= ids
         if not ids.issuperset(request.steps):
-            lacking.append(_when(flow)[1] or "")
+            lacking.append(_nominal_time_and_date(flow)[1] or "")
     for number, step_id in enumerate(request.steps):
         if flows and step_id in unseen:
             _require_step(flows[-1], step_id, f"/steps/{number}")
@@ -262,7 +264,7 @@ async def _rerun(
         warnings += _blocked_steps(flow, set(places))
         ids = [flow.plans[place].id for place in places]
         running = [flow.plans[place].id for place in places if flow.steps[place].state == RUNNING]
-        runs.append(wire.ClearedRun(str(flow.id), *_when(flow), ids, running))
+        runs.append(wire.ClearedRun(str(flow.id), *_nominal_time_and_date(flow), ids, running))
         if lost := await _lost_results(services, flow, set(places)):
             warnings.append(_unless_ignored(request, lost, "Rerun that step too"))
     command = replace(command, workflow_ids=tuple(int(run.workflow_id) for run in runs))
@@ -277,7 +279,7 @@ async def _rerun(
     return wire.RerunAnswer(request.dry_run, runs, warnings)
 
 
-def _when(flow: Workflow) -> tuple[Any, str | None]:
+def _nominal_time_and_date(flow: Workflow) -> tuple[Any, str | None]:
     """Returns the nominal time and the date of a scheduled run."""
     if flow.logical is None:
         return None, None
@@ -336,11 +338,13 @@ async def _lost_results(services: Services, flow: Workflow, cleared: set[int]) -
 def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
     plan, output = flow.plans[place], command.output
     if command.skips:
-        raise refuse("/output", "A skipped step has no output. Leave `output` out.")
+        raise validation_error("/output", "A skipped step has no output. Leave `output` out.")
     if plan.is_whole:
-        raise refuse("/output", f"Step {plan.id} is a nested workflow. Mark the steps inside it.")
+        raise validation_error(
+            "/output", f"Step {plan.id} is a nested workflow. Mark the steps inside it."
+        )
     if plan.is_group:
-        raise refuse(
+        raise validation_error(
             "/output",
             f"Step {plan.id} has `each`, so its output is the summary of its items and cannot be "
             "set. Leave `output` out.",
@@ -349,12 +353,12 @@ def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
         detail = f"The output has {len(output)} bytes, and {PAYLOAD_BYTES_MAX} are allowed."
         raise ProblemError("payload_too_large", detail, pointer="/output")
     if is_too_deep(output):
-        raise refuse(
+        raise validation_error(
             "/output", f"The output is nested too deeply: {NESTED_MAX} levels are allowed."
         )
     for later in flow.plans:
         if later.each == place and not output.startswith(b"["):
-            raise refuse(
+            raise validation_error(
                 "/output", f"The output must be a list, because step {later.id} iterates it."
             )
 
@@ -377,7 +381,7 @@ def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_outp
             if place in marked:
                 is_timer = plan.wait is not None and not plan.wait.event
                 if not (has_output or is_timer or plan.is_group):
-                    raise refuse(
+                    raise validation_error(
                         "/output",
                         f"Step {reader.id} reads the output of step {plan.id}. Mark step "
                         f"{plan.id} with an `output`, which may be null.",

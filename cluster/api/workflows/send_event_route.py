@@ -10,7 +10,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.access.role_permissions import SUBMIT_JOBS
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.hooks.event_rules import matching, rules_for, start_jobs, start_late
@@ -18,7 +18,7 @@ from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.request_to_job_groups import ms, payload_of
+from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
@@ -58,9 +58,9 @@ async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
     """A step that begins to wait later gets the last event of that name. A durable function gets
     every event of that name since its job was created."""
     services, state = call.services, call.services.raft.state
-    name = own(check_label(call.path("name"), "/name"))
+    name = with_tenant(check_label(call.path("name"), "/name"))
     require_links(services)
-    payload, ttl_ms, key = _payload(call), ms(call.body.ttl_seconds), _key(call)
+    payload, ttl_ms, key = _payload(call), to_ms(call.body.ttl_seconds), _key(call)
     # The state machine checks this, too, but a repetition must not start the job of a new rule.
     if key.key and (before := answered_before(state, key.key, key.fingerprint)) is not None:
         if isinstance(before, Rejected):
@@ -109,7 +109,7 @@ def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
     """Counts the request and the payloads of the jobs that it starts as one submission."""
     submissions, who = call.request.app[SUBMISSIONS], WHO.get()
     own_bytes = call.request.content_length or len(call.raw)
-    submissions.take_back(who, own_bytes)
+    submissions.refund(who, own_bytes)
     submissions.count(call.services, who, own_bytes + job_bytes)
 
 
@@ -150,7 +150,8 @@ def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
         reader = 0 if row is None else retention.slow_reader(state, row)
         advice = f"Let job {reader} catch up, or cancel it." if reader else SHORTER_TTL
         text = (
-            f"The events named {shown(name)!r} that durable functions have yet to receive have "
+            f"The events named {without_tenant(name)!r} that durable functions have yet to "
+            "receive have "
             f"reached the limit of {retention.NAME_BYTES_MAX:,} bytes. Nothing was stored. {advice}"
         )
     else:
@@ -160,5 +161,5 @@ def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
 
 def _answer(name: str, result: Delivered, job_ids: Iterable[int | str]) -> web.Response:
     expires_at = time_field(result.expires_ms)
-    answer = wire.SentEvent(shown(name), result.count, expires_at, [*map(str, job_ids)])
+    answer = wire.SentEvent(without_tenant(name), result.count, expires_at, [*map(str, job_ids)])
     return respond(answer, headers=REPLAYED if isinstance(result, DeliveredBefore) else None)

@@ -13,16 +13,16 @@ from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
 from cluster.api.access.queue_scope import require_queue
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, require_fit, require_rules
-from cluster.api.jobs.name_validation import check_label, refuse
+from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import (
     callback_of,
     definition_payload,
     instant_ms,
-    ms,
     needs_of,
     spec_of,
+    to_ms,
 )
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
@@ -91,7 +91,7 @@ def _plans(flattened: Sequence[FlattenedStep], settings: Settings) -> Steps[tupl
         {each.step.id: each.id for each in flattened},
     )
     if sum(len(request.after) for request in requests) > EDGES_MAX:
-        raise refuse(
+        raise validation_error(
             "/steps",
             f"the steps of a workflow may have at most {EDGES_MAX} entries in `after` in total: "
             "add an intermediate step that waits for many steps, and depend on that step",
@@ -100,7 +100,7 @@ def _plans(flattened: Sequence[FlattenedStep], settings: Settings) -> Steps[tupl
     for place, request in enumerate(requests):
         require_fit(names[request.id], STEP_ID, STEP_ID_RULE, f"/steps/{place}/id")
         if request.id in places:
-            raise refuse(
+            raise validation_error(
                 f"/steps/{place}/id",
                 f"step ids must be unique, but step {places[request.id]} has this id, too",
             )
@@ -124,7 +124,7 @@ def _plans(flattened: Sequence[FlattenedStep], settings: Settings) -> Steps[tupl
         try:
             plans.append(_plan(request, after, number, bits, names, settings))
         except ProblemError as problem:
-            raise problem.under(f"/steps/{place}") from None
+            raise problem.with_pointer_prefix(f"/steps/{place}") from None
     return tuple(_with_urgency(_with_thresholds(plans)))
 
 
@@ -145,19 +145,19 @@ def _edges(
     after = [AfterRequest(a) if isinstance(a, str) else a for a in request.after]
     for n, edge in enumerate(after):
         if edge.step not in places:
-            raise refuse(f"/steps/{place}/after/{n}", _unknown(edge.step, places))
+            raise validation_error(f"/steps/{place}/after/{n}", _unknown(edge.step, places))
         if edge.at_least and edge.step not in groups:
             detail = f"step {edge.step!r} has no `each`, so there are no items to count"
-            raise refuse(f"/steps/{place}/after/{n}/at_least", detail)
+            raise validation_error(f"/steps/{place}/after/{n}/at_least", detail)
         require_rules(edge, f"/steps/{place}/after/{n}")
-    each = _each(request, place)
+    each = _fan_out_source(request, place)
     if isinstance(each, str):
         if each not in places:
-            raise refuse(f"/steps/{place}/each", _unknown(each, places))
+            raise validation_error(f"/steps/{place}/each", _unknown(each, places))
         if not any(edge.step == each for edge in after):
             after.append(AfterRequest(each))
     if isinstance(request.join, int) and request.join > len(after):
-        raise refuse(
+        raise validation_error(
             f"/steps/{place}/join",
             f"`join` is too large: it is {request.join}, but the number of steps that this step "
             f"waits for is {len(after)}",
@@ -172,14 +172,14 @@ def _unknown(step: str, places: dict[str, int]) -> str:
     return f"no step has the id {step!r}" + (f": did you mean {close[0]!r}?" if close else "")
 
 
-def _each(request: StepRequest, place: int) -> str | bytes | None:
+def _fan_out_source(request: StepRequest, place: int) -> str | bytes | None:
     """Returns the step's `each`: the id of another step, a list as JSON, or None."""
     if request.each is UNSET:
         return None
     try:
         found = _text_of(request.each)
     except msgspec.ValidationError:
-        raise refuse(
+        raise validation_error(
             f"/steps/{place}/each", "`each` is not valid: give a list, or the id of a step"
         ) from None
     return found if isinstance(found, str) else bytes(request.each)
@@ -197,7 +197,7 @@ def _order(
         cycle: list[int] = error.args[1]
         names = " -> ".join(requests[place].id for place in cycle)
         detail = f"these steps wait for each other: {names}"
-        raise refuse(f"/steps/{cycle[0]}/after", detail) from None
+        raise validation_error(f"/steps/{cycle[0]}/after", detail) from None
     yield
     followers: dict[int, list[int]] = {}
     for place, earlier in graph.items():
@@ -228,7 +228,7 @@ def _plan(
         return _waiting(request, after, number)
     spec = spec_of(request, settings)
     require_queue(spec.queue)
-    each = _each(request, 0)
+    each = _fan_out_source(request, 0)
     payload = definition_payload(request, settings)
     if request.payload is UNSET and request.command is None:
         payload = _default_payload(after, each is not None, names)
@@ -243,8 +243,8 @@ def _plan(
         each if isinstance(each, bytes) else b"",
         request.max_parallel or 0,
         (),
-        ms(request.queue_timeout_seconds or 0),
-        ms(request.total_timeout_seconds or 0),
+        to_ms(request.queue_timeout_seconds or 0),
+        to_ms(request.total_timeout_seconds or 0),
         callback_of(request.undo, "/undo", settings),
         needs_of(request),
         on_success=callback_of(request.on_success, "/on_success", settings),
@@ -272,11 +272,11 @@ def _waiting(request: StepRequest, after: list[AfterRequest], number: dict[str, 
     """Builds the plan of a `wait_for` step, which runs no job."""
     wait = request.wait_for
     assert wait is not None
-    event = "" if wait.event is None else own(check_label(wait.event, "/wait_for/event"))
-    queue = own(request.queue or "default")
+    event = "" if wait.event is None else with_tenant(check_label(wait.event, "/wait_for/event"))
+    queue = with_tenant(request.queue or "default")
     require_queue(queue)
     until_ms = 0 if wait.until is None else max(instant_ms(wait.until, "/wait_for/until"), 1)
-    limit_ms = ms(wait.timeout_seconds or wait.seconds or 0)
+    limit_ms = to_ms(wait.timeout_seconds or wait.seconds or 0)
     return StepPlan(
         request.id, JobSpec("wait_for", queue), (b"",), (), *_joined(request, after, number),
         wait=Wait(event, limit_ms, until_ms, wait.consume),
@@ -312,7 +312,7 @@ def _split_payload(
         kind, name = found.groups()
         if kind is None:
             if not has_item:
-                raise refuse(
+                raise validation_error(
                     "/payload",
                     "the payload refers to the current item, but there is no item: this step has "
                     "no `each`",
@@ -321,13 +321,13 @@ def _split_payload(
         else:
             step = number.get(name.decode())
             if step is None:
-                raise refuse("/payload", _unknown(name.decode(), number))
+                raise validation_error("/payload", _unknown(name.decode(), number))
             if not before >> step & 1:
                 detail = (
                     f"step {name.decode()!r} may not have finished when this step starts: add "
                     "it to `after`"
                 )
-                raise refuse("/payload", detail)
+                raise validation_error("/payload", detail)
             inputs.append(step if kind == b"output" else outcome_of(step))
         texts.append(payload[at : found.start()])
         at = found.end()
@@ -337,7 +337,7 @@ def _split_payload(
             'write a reference as {"$output": "step"}, {"$outcome": "step"} or {"$item": '
             "true}, with no other fields in that object"
         )
-        raise refuse("/payload", detail)
+        raise validation_error("/payload", detail)
     return tuple(texts), tuple(inputs)
 
 
@@ -384,7 +384,7 @@ def lay_out(request: WorkflowRequest, fill: Substitute | None = None) -> Steps[l
     for each in _steps(request.steps, "/steps", "", {}, request, fill):
         flattened.append(each)
         if len(flattened) > STEPS_MAX:
-            raise refuse(
+            raise validation_error(
                 "/steps", f"the workflow has over {STEPS_MAX} steps, including nested workflows"
             )
         yield
@@ -423,8 +423,10 @@ def _steps(
             yield FlattenedStep(step, given.id, at)
             continue
         if prefix.count(".") >= NESTED_MAX:
-            raise refuse(at, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed")
-        yield from _inside(step, given.id, at, known, fill)
+            raise validation_error(
+                at, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed"
+            )
+        yield from _nested_steps(step, given.id, at, known, fill)
 
 
 def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Substitute | None) -> Job:
@@ -438,7 +440,7 @@ def _with_inherited(job: Job, owner: WorkflowRequest | StepRequest, fill: Substi
     return replace(job, keys={**(job.keys or {}), **(owner.keys or {}), **own_keys} or None)
 
 
-def _inside(
+def _nested_steps(
     sub_workflow: StepRequest,
     own_id: str,
     pointer: str,

@@ -19,9 +19,9 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.payload_redaction import shown_cause
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import key_as_given, require_follow_ups, stored_workflow_key
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
@@ -30,8 +30,13 @@ from cluster.api.job_rendering import output_json, reason_of, time_field
 from cluster.api.jobs.admission import admit, room_for_jobs
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.job_dependencies import require_links
-from cluster.api.jobs.lookup_and_listing import beginning, decode_cursor, encode_cursor, find_job
-from cluster.api.jobs.request_to_job_groups import logical_time_of, ms
+from cluster.api.jobs.lookup_and_listing import (
+    decode_cursor,
+    encode_cursor,
+    find_job,
+    truncated_text,
+)
+from cluster.api.jobs.request_to_job_groups import logical_time_of, to_ms
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
@@ -104,7 +109,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
     require_supported_features(services, request, plans)
     command = SubmitWorkflow(
         request.name, plans, stored_workflow_key(request.key or ""), *key,
-        timeout_ms=ms(request.timeout_seconds or 0), key_ttl_ms=_key_ttl_ms(services, request),
+        timeout_ms=to_ms(request.timeout_seconds or 0), key_ttl_ms=_key_ttl_ms(services, request),
     )  # fmt: skip
     if request.logical_time is not None:
         logical = logical_time_of(request.logical_time)
@@ -124,8 +129,10 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
         headers.update(REPLAYED)
     view = views.workflow(services.raft.state, result.first)
     if view is None and views.end_of_key(services.raft.state, command.key)[0]:
-        return respond(await _forgotten(services, command, request, result.first), 200, headers)
-    answer = await workflow_answer(services, _seen(view, str(result.first)))
+        return respond(
+            await _pruned_workflow_response(services, command, request, result.first), 200, headers
+        )
+    answer = await workflow_answer(services, _require_visible(view, str(result.first)))
     return respond(answer, 201 if result.count else 200, headers)
 
 
@@ -138,10 +145,10 @@ def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:
         require_level(services.raft.feature_level, HOLDS, "`key_ttl_seconds` needs")
     elif services.raft.feature_level < HOLDS:
         return 0
-    return ms(services.settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
+    return to_ms(services.settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
 
 
-async def _forgotten(
+async def _pruned_workflow_response(
     services: Services, command: SubmitWorkflow, request: wire.WorkflowRequest, workflow_id: int
 ) -> wire.WorkflowView:
     """Builds the response for a pruned workflow whose key is still known, from the job history."""
@@ -153,7 +160,7 @@ async def _forgotten(
         spec = specs.get(step_id, command.steps[0].spec)
         output = output_json(await _output(services, job_id) if job_id else None)
         steps.append(wire.StepView(
-            step_id, spec.name, shown(spec.queue), "completed", None, [], 0, None,
+            step_id, spec.name, without_tenant(spec.queue), "completed", None, [], 0, None,
             str(job_id) if job_id else None, None, None, output, None, [], None,
         ))  # fmt: skip
     message = "the workflow has finished, and only the results of its final steps are kept"
@@ -191,14 +198,14 @@ async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.Workflow
     query = call.query
     items: list[wire.WorkflowSummary] = []
     before_id, state = decode_cursor(query.cursor), call.services.raft.state
-    seen, slices = WHO.get().seen, Slices(call.services.clock)
+    seen, slices = WHO.get().visible_queues, Slices(call.services.clock)
     since_ms = round(query.since.timestamp() * 1000) if query.since else 0
     until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
     for view in views.workflows(state, before_id, query.status, query.name, seen):
         await slices.step()
         if view is None or not since_ms <= view.created_ms < until_ms:
             continue
-        if query.schedule and view.schedule_id != own(query.schedule):
+        if query.schedule and view.schedule_id != with_tenant(query.schedule):
             continue
         if (summary := _listed(call.services, view, query)) is None:
             continue
@@ -222,7 +229,7 @@ def _listed(
         texts = (view.name, key_as_given(view.key), payload.decode(errors="replace"))
         if not any(query.search.casefold() in text.casefold() for text in texts):
             return None
-    preview = output_json(beginning(services, payload, PREVIEW_BYTES) if payload else None)
+    preview = output_json(truncated_text(services, payload, PREVIEW_BYTES) if payload else None)
     return wire.WorkflowSummary(
         **head(view), steps=view.steps, payload=preview, template=template or None
     )
@@ -235,7 +242,7 @@ def _start_payload(services: Services, workflow_id: int) -> bytes:
     if not WHO.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
         return b""
     try:
-        return split_origin(plain(services, payload))[0]
+        return split_origin(decrypt_payload(services, payload))[0]
     except KeyMissing:
         return b""  # One tenant's missing key must not hide the workflows of all others.
 
@@ -343,10 +350,10 @@ def _unknown(text: str) -> ProblemError:
 
 def find_workflow(services: Services, text: str) -> WorkflowView:
     known = text.isascii() and text.isdigit() and len(text) <= 18
-    return _seen(views.workflow(services.raft.state, int(text)) if known else None, text)
+    return _require_visible(views.workflow(services.raft.state, int(text)) if known else None, text)
 
 
-def _seen(view: WorkflowView | None, text: str) -> WorkflowView:
+def _require_visible(view: WorkflowView | None, text: str) -> WorkflowView:
     if view is None or not _is_seen(view):
         raise _unknown(text)
     return view
@@ -364,7 +371,7 @@ def _is_seen(view: WorkflowView) -> bool:
 def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
     logical = view.logical
     return {
-        "schedule_id": shown(view.schedule_id) or None,
+        "schedule_id": without_tenant(view.schedule_id) or None,
         "run_date": logical and logical.texts()["run_date"],
         "nominal_at": logical and time_field(logical.nominal_ms),
         "interval_start": logical and time_field(logical.start_ms),
@@ -460,7 +467,7 @@ def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire
     return wire.StepView(
         step.id,
         step.task,
-        shown(step.queue),
+        without_tenant(step.queue),
         step.status,
         reason,
         [_after(edge) for edge in step.after],
@@ -497,7 +504,9 @@ def quote_event_data(services: Services, request: WorkflowRequest) -> None:
     job = job_views.job(services.raft.state, int(found[1])) if found else None
     if job is None or job.spec.name != f"begin {request.name}":
         return
-    if WHO.get().sees(job.spec.queue) and (strings := strings_in(plain(services, job.payload))):
+    if WHO.get().sees(job.spec.queue) and (
+        strings := strings_in(decrypt_payload(services, job.payload))
+    ):
         _quote(request.steps, strings)
 
 

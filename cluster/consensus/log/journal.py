@@ -316,7 +316,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     # Durability ----------------------------------------------------------------------------
 
-    def kick(self) -> None:
+    def start_flush(self) -> None:
         """Pass the changes recorded since the last call to the disk, as one batch."""
         if not self._parts:
             return
@@ -350,11 +350,11 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     def _record(self, parts: Iterable[bytes]) -> None:
         if not self._parts:
-            self._opening = self.opening()
+            self._opening = self.segment_preamble()
         self._parts.extend(parts)
         self.generation += 1
 
-    def opening(self) -> list[bytes]:
+    def segment_preamble(self) -> list[bytes]:
         """Return the records that a new segment starts with: term, vote and the log's current
         end."""
         return [self._hard_state, *records.record(records.BASE, self.last_index, self.last_term)]

@@ -2,9 +2,8 @@
 
 Only a torn tail may be discarded. Damage that is followed by an intact batch, or that the
 durability mark covers, has lost durable data, so the node refuses to start (protocol-aware
-recovery, FAST'18). Reading changes nothing. The caller truncates the tail with `settle`, after all
-other checks pass.
-"""
+recovery, FAST'18). Reading changes nothing. The caller truncates the tail with `truncate_and_sync`,
+after all other checks pass."""
 
 from __future__ import annotations
 
@@ -109,7 +108,9 @@ def read_journal(
     return found
 
 
-def settle(storage: Storage, folder: Path, found: Recovered, guards: Guards = ALL_ON) -> None:
+def truncate_and_sync(
+    storage: Storage, folder: Path, found: Recovered, guards: Guards = ALL_ON
+) -> None:
     """Removes a torn tail and makes what was read durable.
 
     After a killed process the last batches may sit in the page cache only; a node that counts them

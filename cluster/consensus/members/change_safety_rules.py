@@ -26,12 +26,12 @@ from .incarnation import UNNAMED, is_named, new_incarnation_id
 from .member_list import (
     MemberList,
     Standing,
-    adding,
     binding,
     config_entry,
     is_single_step,
-    promoting,
-    removing,
+    with_member,
+    with_voter,
+    without_member,
 )
 
 logger = logging.getLogger("quorate.consensus.membership")
@@ -64,7 +64,7 @@ class Membership(RaftComponent):
         """Start adding a member; `callback` gets the outcome. Raises MembershipError if it cannot
         start."""
         self.check_ready()
-        after = adding(self._roster.current, node_id, standing)
+        after = with_member(self._roster.current, node_id, standing)
         for member in self._roster.current.members:
             if member.standing == "joining":
                 raise MembershipError(
@@ -76,7 +76,7 @@ class Membership(RaftComponent):
 
     def remove(self, node_id: str, callback: ProposalCallback) -> None:
         self.check_ready()
-        after = removing(self._roster.current, node_id)
+        after = without_member(self._roster.current, node_id)
         if node_id == self._config.node_id:
             raise MembershipError(
                 "is_leader", f"{node_id} is the leader; hand leadership over before it is removed"
@@ -93,7 +93,7 @@ class Membership(RaftComponent):
 
     # By itself -----------------------------------------------------------------------------
 
-    def consider(self) -> None:
+    def make_automatic_change(self) -> None:
         """Make the next automatic change: set the incarnation id, bind data folders or promote a
         member that has caught up. Called in every run."""
         roster = self._roster
@@ -106,7 +106,7 @@ class Membership(RaftComponent):
         for member in roster.current.members:
             if member.standing == "joining" and self.has_caught_up(member.id):
                 logger.info("the new member %s has caught up and votes from now on", member.id)
-                self._enter(promoting(roster.current, member.id), _ignore)
+                self._enter(with_voter(roster.current, member.id), _ignore)
                 return
 
     @property

@@ -115,7 +115,7 @@ class Roster:
     def appended(self, index: int, members: MemberList) -> None:
         if self.is_incarnation_uncommitted:
             self.incarnation = self.current.incarnation
-        self._log.append((index, members.following(self.current)))
+        self._log.append((index, members.inherit_incarnation(self.current)))
         self._changed()
 
     def mark_incarnation_committed(self) -> None:
@@ -141,7 +141,7 @@ class Roster:
     def restored(self, index: int, members: MemberList, *, keep_later: bool) -> None:
         """Adopt the configuration of a snapshot at `index`, and optionally keep later ones."""
         later = [entry for entry in self._log if entry[0] > index] if keep_later else []
-        self._log = [(index, members.following(self.current)), *later]
+        self._log = [(index, members.inherit_incarnation(self.current)), *later]
         self._changed()
 
     def _changed(self) -> None:

@@ -93,7 +93,7 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
         member = self.find(node_id)
         return (member is not None and member.folder == folder) or (node_id, folder) in self.removed
 
-    def following(self, before: MemberList) -> MemberList:
+    def inherit_incarnation(self, before: MemberList) -> MemberList:
         """Carry over the previous incarnation id, which earlier releases omit from a change."""
         return (
             self
@@ -153,7 +153,7 @@ def config_of(command: bytes) -> MemberList | None:
 # Steps ------------------------------------------------------------------------------------------
 
 
-def adding(old: MemberList, node_id: str, standing: Standing) -> MemberList:
+def with_member(old: MemberList, node_id: str, standing: Standing) -> MemberList:
     """Return the configuration with a new member, or with a learner that is now `joining`."""
     if (member := old.find(node_id)) is not None:
         if (member.standing, standing) == ("learner", "joining"):
@@ -164,7 +164,7 @@ def adding(old: MemberList, node_id: str, standing: Standing) -> MemberList:
     return _next(_without_rival(old, node_id), (*old.members, Member(node_id, standing)))
 
 
-def removing(old: MemberList, node_id: str) -> MemberList:
+def without_member(old: MemberList, node_id: str) -> MemberList:
     """Return the configuration without a member, or without a possible rival."""
     member = old.find(node_id)
     if node_id in (old.layout or NO_LAYOUT).possible_rivals:
@@ -192,7 +192,7 @@ def _without_rival(old: MemberList, node_id: str) -> MemberList:
     return msgspec.structs.replace(old, layout=layout)
 
 
-def promoting(old: MemberList, node_id: str) -> MemberList:
+def with_voter(old: MemberList, node_id: str) -> MemberList:
     """Return the configuration in which a member that has caught up is a voter."""
     return _replacing(old, {node_id: ("voter", None)})
 

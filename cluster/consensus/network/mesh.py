@@ -339,7 +339,7 @@ class Mesh:
             self._incarnation,
         )
 
-    def judge(self, link: Link) -> str:
+    def rejection_reason(self, link: Link) -> str:
         """Return the reason to reject a new link, or "". This checks the peer's identity first, and
         then chooses between duplicate links."""
         hello = link.hello

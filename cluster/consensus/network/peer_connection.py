@@ -181,7 +181,7 @@ class Link(asyncio.Protocol):
         self.peer = message.node_id
         if self.certified is not None and message.node_id not in self.certified:
             raise HandshakeError("wrong_certificate")
-        refusal = self._mesh.judge(self)
+        refusal = self._mesh.rejection_reason(self)
         if refusal:
             self.refuse(refusal)
             return

@@ -128,7 +128,7 @@ async def _until_safe(
         own = {peer: reply for peer, reply in replies.items() if peer in founders}
         why = _refusal(core, region, replies, own)
         if not why and not ignore_obstacles:
-            why = _rival(region, own) or _obstacle(own)
+            why = _competing_failover_reason(region, own) or _obstacle(own)
         if not why and not any(reply.must_wait for reply in own.values()):
             return own
         if not why:  # One late reply during the wait for the lease must not end that wait.
@@ -184,7 +184,7 @@ def _refusal(core: Core, region: str, replies: Replies, own: Replies) -> str:
     return ""
 
 
-def _rival(region: str, own: Replies) -> str:
+def _competing_failover_reason(region: str, own: Replies) -> str:
     """Return why another region could fail over too, or "". The most complete log decides, because
     this node's own configuration may be out of date."""
     newest = max(own.values(), key=lambda r: (r.generation, r.last_term, r.last_index))

@@ -87,7 +87,7 @@ class Regions(RaftComponent):
             Founded: self.fencing.on_founded,
         }
 
-    def consult(self, machine: KnowsRegions) -> None:
+    def set_layout_validator(self, machine: KnowsRegions) -> None:
         """Let the state machine decide whether a `Layout` is allowed, and who its guests are."""
         self.is_allowed = machine.allows_regions
         self.placement.named_guests = machine.guests

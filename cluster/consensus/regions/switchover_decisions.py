@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from cluster.consensus.component_dependencies import RaftComponent, Shared
 from cluster.consensus.members.change_safety_rules import RECENT_CONTACT_S, Membership
-from cluster.consensus.members.member_list import MemberList, demoting, promoting, with_layout
+from cluster.consensus.members.member_list import MemberList, demoting, with_layout, with_voter
 from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
 from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
@@ -81,7 +81,7 @@ class Placement(RaftComponent):
 
     def step(self) -> None:
         """Make the next change, if one is due and may start."""
-        after = self._recording() or self._moving()
+        after = self._recording() or self._next_configuration()
         if after is None:
             return
         try:
@@ -107,7 +107,7 @@ class Placement(RaftComponent):
         after = with_successor(after, current.voters)
         return None if after == layout else with_layout(current, after)
 
-    def _moving(self) -> MemberList | None:
+    def _next_configuration(self) -> MemberList | None:
         """Return the next configuration of a switchover, or None if there is nothing to do now."""
         current = self._roster.current
         layout = current.layout or NO_LAYOUT
@@ -116,7 +116,7 @@ class Placement(RaftComponent):
         targets = layout.members_in(layout.moving_to)
         if waiting := [each for each in targets if each not in current.voters]:
             ready = next(filter(self.is_healthy, waiting), None)
-            return None if ready is None else promoting(current, ready)
+            return None if ready is None else with_voter(current, ready)
         others = [m.id for m in current.members if m.id not in targets and m.standing != "learner"]
         if not targets or not others:
             finished = with_successor(replace(layout, moving_to=""), current.voters)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from cluster.consensus.log.data_folder_lock_and_checks import UNFINISHED_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import read_journal, settle
+from cluster.consensus.log.recovery import read_journal, truncate_and_sync
 from cluster.consensus.log.segments import SegmentFiles
 from cluster.consensus.members.data_folder_identity import cluster_id_of, cluster_key, new_identity
 from cluster.consensus.members.member_list import MemberList, first_members
@@ -94,9 +94,11 @@ def bootstrap(
     store.validate_as(temporary, index, term)
     store.publish(temporary, index, term)
     found = read_journal(FILES, folder.journal, cluster_id, ALL_ON)
-    settle(FILES, folder.journal, found, ALL_ON)
+    truncate_and_sync(FILES, folder.journal, found, ALL_ON)
     files = SegmentFiles(FILES, folder.journal, cluster_id, found, SEGMENT_BYTES, fsync=True)
-    folder.sign(new_identity(cluster_id, node_id, names), files, Journal(found, 1).opening())
+    folder.sign(
+        new_identity(cluster_id, node_id, names), files, Journal(found, 1).segment_preamble()
+    )
     files.close()
 
 
@@ -110,21 +112,21 @@ def _first_members_at(names: tuple[str, ...], index: int, term: int) -> MemberLi
 
 
 def _require_empty(data_dir: Path) -> None:
-    if data_dir.exists() and (not data_dir.is_dir() or any(_found(data_dir))):
+    if data_dir.exists() and (not data_dir.is_dir() or any(_folder_contents(data_dir))):
         raise ConsensusStartError(
             f"{data_dir} is not an empty folder, and a restore never overwrites data; "
             "choose another folder"
         )
 
 
-def _found(data_dir: Path) -> list[Path]:
+def _folder_contents(data_dir: Path) -> list[Path]:
     """List the folder's contents, ignoring the `lost+found` of a new ext4 file system."""
     return [path for path in data_dir.iterdir() if path.name != "lost+found"]
 
 
 def _clear(data_dir: Path) -> None:
     """Empty the folder. The `unfinished` marker goes last, in case this process is killed."""
-    for path in sorted(_found(data_dir), key=lambda path: path.name == UNFINISHED_FILE):
+    for path in sorted(_folder_contents(data_dir), key=lambda path: path.name == UNFINISHED_FILE):
         if path.is_dir():
             shutil.rmtree(path)
         else:

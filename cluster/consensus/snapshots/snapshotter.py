@@ -56,7 +56,7 @@ class Snapshotter:
         self._store = store
         self._disk = disk
         self._host = host
-        self._aside = host.aside()
+        self._aside = host.background_runner()
         self._task: asyncio.Task[int] | None = None
         self._examination: asyncio.Task[None] | None = None
         self._closing = False
@@ -71,7 +71,7 @@ class Snapshotter:
         with contextlib.suppress(OSError):
             self._newest_bytes = self._store.size(snapshot)
 
-    def consider(self) -> None:
+    def snapshot_if_due(self) -> None:
         """Starts a snapshot when the journal has grown enough since the last one."""
         if self._task is not None or self._closing or now() < self._not_before:
             return
@@ -229,9 +229,9 @@ class Snapshotter:
         """Verify a snapshot that a follower rejected, and replace it if it is damaged."""
         if self._examination is None and not self._closing:
             self._examination = asyncio.create_task(self._examine(index))
-            self._examination.add_done_callback(self._examined)
+            self._examination.add_done_callback(self._on_examination_done)
 
-    def _examined(self, task: asyncio.Task[None]) -> None:
+    def _on_examination_done(self, task: asyncio.Task[None]) -> None:
         self._examination = None
         if not task.cancelled() and task.exception() is not None:
             logger.error(

@@ -110,15 +110,15 @@ class SnapshotStore:
         return self.bytes_of(snapshot.path)
 
     def bytes_of(self, path: Path) -> int:
-        with self.opened(path) as descriptor:
+        with self.open_for_reading(path) as descriptor:
             return self.storage.file_bytes(descriptor)
 
     def sync(self, path: Path) -> None:
-        with self.opened(path) as descriptor:
+        with self.open_for_reading(path) as descriptor:
             self.storage.sync(descriptor)
 
     @contextlib.contextmanager
-    def opened(self, path: Path) -> Iterator[int]:
+    def open_for_reading(self, path: Path) -> Iterator[int]:
         descriptor = self.storage.open(path, Open.READ)
         try:
             yield descriptor

@@ -152,9 +152,9 @@ class Chunk:
             return [_DEFAULTS[name]] * self._count
         return column_encodings.unpack(packed, self._count)
 
-    def stretches(self, names: Iterable[str]) -> Sequence[int]:
+    def run_ends(self, names: Iterable[str]) -> Sequence[int]:
         """Returns the end position of each run of rows in which these fields are constant."""
-        return column_encodings.stretches(
+        return column_encodings.constant_run_ends(
             [self._packed[_PLACES[name]] for name in names], self._count
         )
 
@@ -234,7 +234,7 @@ def gathered(rows: Sequence[tuple[Chunk, int]]) -> Values:
     return values
 
 
-def thinned(rows: Chunk, positions: Sequence[int]) -> Values:
+def select_rows(rows: Chunk, positions: Sequence[int]) -> Values:
     """Returns the columns of the rows at `positions`, for `encode`."""
     values: Values = {}
     for name in filter(rows.has, FIELDS):

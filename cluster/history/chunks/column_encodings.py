@@ -187,7 +187,7 @@ def pack(values: Sequence[Any]) -> Column:
             [*chain.from_iterable(map(repeat, values, values.times))]
         )
     if type(first) is int:
-        return _runs(values) or _near(values) or PlainColumn(list(values))
+        return _runs(values) or _offset_column(values) or PlainColumn(list(values))
     return _table(values) or _joined(values) or PlainColumn(list(values))
 
 
@@ -199,7 +199,7 @@ def pack_rising(values: Sequence[int]) -> Column:
     if last - first == len(values) - 1:
         return DeltaColumn(first, ConstantColumn(1))
     steps = list(map(sub, values[1:], values))
-    packed = ConstantColumn(steps[0]) if _is_same(steps) else _near(steps)
+    packed = ConstantColumn(steps[0]) if _is_same(steps) else _offset_column(steps)
     return DeltaColumn(first, packed) if packed is not None else PlainColumn(list(values))
 
 
@@ -219,7 +219,7 @@ def unpack(column: Column, count: int) -> list[Any]:
     return values
 
 
-def stretches(columns: Iterable[Column | None], count: int) -> Sequence[int]:
+def constant_run_ends(columns: Iterable[Column | None], count: int) -> Sequence[int]:
     """Returns the end position of each run of rows in which all columns are constant. None is a
     constant column. If an encoding does not reveal its runs, every row is its own run."""
     ends = {count}
@@ -284,7 +284,7 @@ def _run_length_column(values: Repeated) -> RunLengthColumn | None:
     return runs if len(runs.rows) <= runs_max else None
 
 
-def _near(values: Sequence[int]) -> OffsetColumn | None:
+def _offset_column(values: Sequence[int]) -> OffsetColumn | None:
     low = min(values)
     span = max(values) - low
     for bound, width in WIDTHS:
@@ -320,6 +320,6 @@ def _joined(values: Sequence[Any]) -> BytesColumn | None:
 
 
 def _lengths(lengths: Sequence[int]) -> ConstantColumn | OffsetColumn:
-    packed = ConstantColumn(lengths[0]) if _is_same(lengths) else _near(lengths)
+    packed = ConstantColumn(lengths[0]) if _is_same(lengths) else _offset_column(lengths)
     assert packed is not None, "no value is that long"
     return packed

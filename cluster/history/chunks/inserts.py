@@ -78,7 +78,7 @@ class Inserts:
         if signature is not None:
             search_skip_hashes.write(self._db, [(self._chunk_last, signature)])
 
-    def instead(self, values: Values, form: int, blob: bytes, *, is_counted: bool) -> None:
+    def reinsert(self, values: Values, form: int, blob: bytes, *, is_counted: bool) -> None:
         """Inserts the remaining rows of a chunk that this transaction deleted."""
         if is_counted:
             self.merged(values, form, blob)
@@ -164,7 +164,7 @@ def of_sums(packed: list[Column | None], count: int) -> Chunk | None:
         return None
     needed = [each if name in SUMMED else None for name, each in zip(FIELDS, packed, strict=True)]
     found = Chunk(count, needed)
-    return found if len(found.stretches(SUMMED)) <= STRETCHES_MAX else None
+    return found if len(found.run_ends(SUMMED)) <= STRETCHES_MAX else None
 
 
 class RecentChunks:

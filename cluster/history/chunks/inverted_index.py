@@ -103,11 +103,12 @@ def post(
         db.execute("DELETE FROM posting WHERE block < ?", (oldest,))
 
 
-def wanted(query: Query) -> list[Terms]:
+def query_terms(query: Query) -> list[Terms]:
     """Returns groups of terms for a query. A matching job has at least one term from every
     group."""
     found: list[Terms] = [
-        (int.from_bytes(signature, "big"),) for signature in search_skip_hashes.wanted(query)
+        (int.from_bytes(signature, "big"),)
+        for signature in search_skip_hashes.required_hashes(query)
     ]
     if query.queues is not None:
         tenants = {each[: each.find(".") + 1] for each in query.queues.beginnings}

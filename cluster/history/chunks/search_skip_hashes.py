@@ -49,7 +49,7 @@ def of(
     return b"".join(map(bytes_of, terms))
 
 
-def wanted(query: Query) -> list[bytes]:
+def required_hashes(query: Query) -> list[bytes]:
     """Returns the hashes that a chunk's signature must contain for the chunk to match."""
     status = "" if query.status in (None, USUAL) else query.status or ""
     terms: set[Term] = {(status, query.queue or "", "", query.tag or "")}

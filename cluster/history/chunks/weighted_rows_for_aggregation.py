@@ -58,4 +58,4 @@ class WeightedRows:
 
 
 def _ends(rows: Chunk) -> Sequence[int]:
-    return rows.stretches(("job_id",) if any(map(rows.has, RARE)) else SUMMED)
+    return rows.run_ends(("job_id",) if any(map(rows.has, RARE)) else SUMMED)

@@ -82,6 +82,6 @@ def _part(rows: Chunk, positions: Sequence[int]) -> Copy | None:
         return None
     return Copy(
         *chunk_codec.compressed(
-            chunk_codec.encode(chunk_codec.thinned(rows, positions), len(positions))
+            chunk_codec.encode(chunk_codec.select_rows(rows, positions), len(positions))
         )
     )

@@ -25,13 +25,13 @@ class DurableRange(NamedTuple):
     pruned_ms: int
 
 
-async def holding(history: History, index: int) -> DurableRange:
+async def durable_range(history: History, index: int) -> DurableRange:
     """Flushes up to entry `index` and returns the durable part, which ends earlier if the flush
     fails or times out. Raises HistoryError."""
     before = list(history.lacks)  # rows fetched during the wait may not be synced
     with contextlib.suppress(HistoryError, TimeoutError):
         async with asyncio.timeout(FLUSH_S):
             await history.flushed(index)
-    standing = await history.exchange.standing()
+    standing = await history.exchange.progress_and_gaps()
     gaps = merged([*before, *history.lacks])
     return DurableRange(standing.complete_to or 0, gaps, standing.pruned_ms)

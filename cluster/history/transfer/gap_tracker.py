@@ -21,7 +21,7 @@ class MissingHistory:
         self.writing: list[Gap] = []
         self.complete_to = standing.complete_to
 
-    def came(self, entry: int) -> None:
+    def note_received(self, entry: int) -> None:
         """Records that the rows of all entries up to `entry` are written or buffered."""
         self.complete_to = max(self.complete_to, entry)
 

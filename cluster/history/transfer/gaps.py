@@ -67,7 +67,9 @@ def within(gap: Gap, stretches: Iterable[tuple[int, int]]) -> Iterator[tuple[Log
             yield start, end
 
 
-def between(complete_to: int, lacking: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+def complete_ranges(
+    complete_to: int, lacking: Iterable[tuple[int, int]]
+) -> Iterator[tuple[int, int]]:
     """Yields the (first, last) ranges of entries up to `complete_to` that are not in `lacking`."""
     first = 1
     for begin, end in sorted(lacking):
@@ -78,7 +80,7 @@ def between(complete_to: int, lacking: Iterable[tuple[int, int]]) -> Iterator[tu
         yield first, complete_to
 
 
-def without(
+def subtract_ranges(
     stretches: Iterable[tuple[int, int]], others: Iterable[tuple[int, int]]
 ) -> list[tuple[int, int]]:
     """Subtracts the ranges `others` from `stretches`. All ranges are inclusive (first, last)."""

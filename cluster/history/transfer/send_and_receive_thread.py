@@ -89,9 +89,11 @@ class Exchange:
             ("rows_fetched", "bytes_fetched", "rows_given", "chunks_damaged", "reads_damaged"), 0
         )
 
-    async def standing(self) -> WriteProgress:
+    async def progress_and_gaps(self) -> WriteProgress:
         """Returns the file's progress and gaps, which determine what peers can request."""
-        return await self.retry_after_repair(lambda: self._run(lambda store: store.standing()))
+        return await self.retry_after_repair(
+            lambda: self._run(lambda store: store.write_progress())
+        )
 
     async def offer(
         self, seal: TransferCodec, start: LogPlace, last_index: int, since_ms: int
@@ -228,7 +230,7 @@ class Exchange:
             raise failure(self._path, "exchanged", error) from error
 
     def _take(self, seal: TransferCodec, start: LogPlace, sealed: bytes) -> StoreResult:
-        message, chunks = _opened(seal, start, sealed)
+        message, chunks = _decode_and_check(seal, start, sealed)
         return self._changed(lambda store: _write(store, message, chunks))
 
     # -- giving ----------------------------------------------------------------------------------
@@ -237,9 +239,9 @@ class Exchange:
         self, store: Store, seal: TransferCodec, start: LogPlace, last_index: int, since_ms: int
     ) -> tuple[int, bytes]:
         with store.read_transaction():
-            standing = store.standing()
+            standing = store.write_progress()
             lacking = [gap.entries for gap in standing.gaps]
-            for first, last in gaps.between(standing.complete_to, lacking):
+            for first, last in gaps.complete_ranges(standing.complete_to, lacking):
                 if first <= start.entry <= last:
                     end = min(last, last_index)
                     message = transfer_message.build_message(
@@ -252,7 +254,9 @@ class Exchange:
         )
 
 
-def _opened(seal: TransferCodec, start: LogPlace, sealed: bytes) -> tuple[TransferMessage, Checked]:
+def _decode_and_check(
+    seal: TransferCodec, start: LogPlace, sealed: bytes
+) -> tuple[TransferMessage, Checked]:
     message = seal.open(sealed)
     if message.start != start or message.end <= start:
         raise TransferMessageError(

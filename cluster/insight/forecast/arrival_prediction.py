@@ -38,7 +38,7 @@ class Arrivals:
         """Yields the lanes that had arrivals."""
         yield from self._came
 
-    def came(self, lane: Lane, first: int, last: int | None = None) -> int:
+    def count_between(self, lane: Lane, first: int, last: int | None = None) -> int:
         """Returns the number of arrivals in the steps from `first` through `last`."""
         steps = self._came[lane]
         return sum(
@@ -51,28 +51,34 @@ class Arrivals:
         jobs = self._came[lane].get(first, 0)
         if not jobs or (first - DAY) * STEP_MS < self.since_ms:
             return jobs
-        one, other = (self.came(lane, day - NEAR, day + NEAR) for day in (first, first - DAY))
+        one, other = (
+            self.count_between(lane, day - NEAR, day + NEAR) for day in (first, first - DAY)
+        )
         low, high = sorted((one, other))
         return jobs * (low if high > SIMILAR_RATIO * low else (one + other) / 2) / one
 
     def is_burst(self, lane: Lane, step: int) -> bool:
         """Returns whether this step's jobs arrive in one burst instead of evenly."""
         first = step - DAY * (max(step - self.now, 0) // DAY + 1)
-        return 2 * self.came(lane, first) > self.came(lane, first - NEAR, first + NEAR)
+        return 2 * self.count_between(lane, first) > self.count_between(
+            lane, first - NEAR, first + NEAR
+        )
 
-    def early(self, lane: Lane) -> float:
+    def early_burst(self, lane: Lane) -> float:
         """Returns the last hour's excess arrivals, which are taken to be a burst that came earlier
         than usual."""
         steps = range(self.now - HOUR, self.now)
         more = (
-            self.came(lane, step) - SIMILAR_RATIO * self.expected(lane, step) - NOISE_JOBS
+            self.count_between(lane, step) - SIMILAR_RATIO * self.expected(lane, step) - NOISE_JOBS
             for step in steps
         )
         return sum(each for each in more if each > 0)
 
     def is_steady(self, lane: Lane) -> bool:
         """Returns whether jobs arrived repeatedly during the last hour and are still arriving."""
-        steps = [step for step in range(self.now - HOUR, self.now + 1) if self.came(lane, step)]
+        steps = [
+            step for step in range(self.now - HOUR, self.now + 1) if self.count_between(lane, step)
+        ]
         return len(steps) >= NEAR and steps[-1] >= self.now - 1
 
     def unusual_queues(self) -> Iterator[tuple[str, tuple[int, int]]]:
@@ -80,10 +86,10 @@ class Arrivals:
         greatly from the day before."""
         now, days = Counter[str](), [Counter[str]() for _ in range(3)]
         for lane in self._came:
-            now[lane[0]] += self.came(lane, self.now - HOUR + 1, self.now)
+            now[lane[0]] += self.count_between(lane, self.now - HOUR + 1, self.now)
             for shift, day in zip((0, -NEAR, NEAR), days, strict=True):
                 last = self.now - DAY + shift
-                day[lane[0]] += self.came(lane, last - HOUR + 1, last)
+                day[lane[0]] += self.count_between(lane, last - HOUR + 1, last)
         for queue, jobs in now.items():
             before = [day[queue] for day in days]
             low, high = min(before), max(before)

@@ -176,7 +176,7 @@ def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
     keys, due, started, ended = map(
         rows.column, ("unique_key", "run_at_ms", "started_ms", "finished_ms")
     )
-    edges = [first, *(each for each in rows.stretches(fields) if first < each < end), end]
+    edges = [first, *(each for each in rows.run_ends(fields) if first < each < end), end]
     for start, stop in pairwise(edges):
         if schedules[start] or statuses[start] in ("cancelled", "skipped"):
             continue

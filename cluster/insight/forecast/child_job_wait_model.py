@@ -207,7 +207,10 @@ class ChildWaits:
         """Models the first phase of a run, before it submits a child."""
         spec, part = self._state.tables.schedules[run.name].spec, self._parts.all[number]
         kind = self._kinds.of(spec.queue, spec.name, spec.priority)
-        part.lots, part.is_prompt = ((self._kinds.lasting(kind, _head_ms(routine)), 1),), True
+        part.lots, part.is_prompt = (
+            ((self._kinds.with_fixed_run_time(kind, _head_ms(routine)), 1),),
+            True,
+        )
 
     def _stages(
         self, run: TrackedRun, routine: RunPattern, head: Sequence[int],
@@ -231,7 +234,7 @@ class ChildWaits:
             if not after:
                 after, gap_ms = tuple(head), gap_ms - (_head_ms(routine) if head else idle_ms)
             begin = (add(Part(after, lasts_ms=max(gap_ms, 0.0), is_prompt=True)),)
-            cohorts = ((self._kinds.usual(*stage.lane), jobs),)
+            cohorts = ((self._kinds.typical_kind(*stage.lane), jobs),)
             work = add(Part(begin, cohorts, max(run.start_ms, 0.0), is_prompt=True))
             least = add(Part(begin, lasts_ms=stage.least_ms * left, is_prompt=True))
             ends.append((*own, work, least))
@@ -343,7 +346,7 @@ class TracedJobs:
             self.own[source, origin.lane, origin.step].add(child_stats)
             self.only_calls &= origin.is_called
 
-    def made(self, source: Source) -> int:
+    def created_count(self, source: Source) -> int:
         return len(self.flows[source]) + self.jobs[source]
 
 
@@ -390,7 +393,7 @@ def routine_of(
             gap_ms = child_stats.first_due_ms - (ends_ms[before - 1] if before else trace.start_ms)
             after = tuple(range(before)[-BEFORE_MAX:])
             stages.append(
-                Stage(source, lane, child_stats, work.made(source), after, max(gap_ms, 0))
+                Stage(source, lane, child_stats, work.created_count(source), after, max(gap_ms, 0))
             )
     last_ms = stages[-1].children.last_end_ms if stages else trace.end_ms
     is_sure = bool(stages) and (work.only_calls or _ends_with(trace, last_ms))

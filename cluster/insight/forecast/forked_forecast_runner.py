@@ -107,7 +107,7 @@ def forecast(
     forecast_input = build_input(
         state, usual, force, now_ms, horizon_ms, without, past.priorities, past.traces
     )
-    return seen(run_forecast(forecast_input, now_ms), question.viewer)
+    return visible_forecast(run_forecast(forecast_input, now_ms), question.viewer)
 
 
 def read_past(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> HistoryInput:
@@ -271,7 +271,7 @@ def _read_answer(reader: int, child: int) -> bytes:
     return result
 
 
-def seen(result: ForecastResult, viewer: Viewer) -> ForecastResult:
+def visible_forecast(result: ForecastResult, viewer: Viewer) -> ForecastResult:
     """Returns the queues and runs that the viewer may see, most urgent first and truncated, with
     their total backlog. This runs in the child process, so the event loop never handles tens of
     thousands of queues."""

@@ -57,7 +57,7 @@ class JobKinds:
     def learn_priority(self, queue: str, task: str, priority: int) -> None:
         self._priorities.setdefault((queue, task), priority)
 
-    def usual(self, queue: str, task: str) -> int:
+    def typical_kind(self, queue: str, task: str) -> int:
         """Returns the kind for future jobs of this queue and task."""
         return self.of(queue, task, self._priorities.get((queue, task), PRIORITY_DEFAULT))
 
@@ -70,7 +70,7 @@ class JobKinds:
             self.all.append(self._new(*key))
         return self._known[key]
 
-    def lasting(self, kind: int, run_ms: float) -> int:
+    def with_fixed_run_time(self, kind: int, run_ms: float) -> int:
         """Returns a variant of `kind` with a fixed run time and no retries."""
         if (kind, run_ms) not in self._lasting:
             self._lasting[kind, run_ms] = len(self.all)
@@ -101,7 +101,7 @@ class JobKinds:
             if subject in self._crowds.rooms:
                 limits.append((self._shared_limit(subject, "key_limit"), cost))
         if wants is not None and wants.resources:
-            places = sum(force.groups[pool].places(wants) for pool in pools)
+            places = sum(force.groups[pool].jobs_that_fit(wants) for pool in pools)
             limits.append((self._add(Limit("resources", places)), 0))
         for name in dict.fromkeys(locks):
             limits.append((self._shared_limit(lock(name), "lock"), 0))

@@ -85,7 +85,9 @@ class KeyGroups:
         if subject in self.rooms:
             return self.rooms[subject]
         if subject.name != LOCK:
-            rooms = [_room(each.limit) for each in key_demands(self._tables, ((subject, 1),))]
+            rooms = [
+                _limit_capacity(each.limit) for each in key_demands(self._tables, ((subject, 1),))
+            ]
             return LimitCapacity(
                 *map(min, zip(LimitCapacity(), *rooms, strict=True))
             )  # its limit and its breaker
@@ -97,7 +99,7 @@ def lock(name: str) -> Subject:
     return Subject("key", LOCK, name)
 
 
-def _room(limit: Limit) -> LimitCapacity:
+def _limit_capacity(limit: Limit) -> LimitCapacity:
     places, rate = 0 if limit.paused_ms else limit.concurrency or ENDLESS, limit.rate
     if not rate.count:
         return LimitCapacity(places)

@@ -133,7 +133,7 @@ NINE_OF_TEN = 0.9
 DEVIATIONS = 1.28  # standard deviations to the 90th percentile
 
 
-class Begun(Struct):
+class StartedJobs(Struct):
     """A number of jobs that started at time `at`, with sorted, equally likely run times.
 
     `varies` is the variance of a job's total time, including retries, divided by its squared
@@ -146,7 +146,7 @@ class Begun(Struct):
     varies: float = 0.0
 
 
-def last_end(begun: Sequence[Begun], part: float = MIDDLE) -> float:
+def last_end(begun: Sequence[StartedJobs], part: float = MIDDLE) -> float:
     """Return the time by which all jobs have ended with probability `part`."""
     low = min(each.at + each.runs[0] for each in begun)
     high = max(each.at + 2 * each.runs[-1] + _Tail(each.runs).longest(each.jobs) for each in begun)
@@ -160,7 +160,7 @@ def last_end(begun: Sequence[Begun], part: float = MIDDLE) -> float:
     return low
 
 
-def later(begun: Sequence[Begun]) -> float:
+def p90_delay(begun: Sequence[StartedJobs]) -> float:
     """Return how much later than `last_end` the 90th percentile is. This includes the uncertain
     start of jobs that waited for the others, whose run times add up."""
     longest = last_end(begun, NINE_OF_TEN) - last_end(begun)
@@ -171,12 +171,12 @@ def later(begun: Sequence[Begun]) -> float:
 
 
 def varies(runs: Sequence[float], again: float) -> float:
-    """Compute `Begun.varies`, where `again` is the fraction of attempts that are retried."""
+    """Compute `StartedJobs.varies`, where `again` is the fraction of attempts that are retried."""
     mean = sum(runs) / len(runs)
     return (1 - again) * sum((run / mean - 1) ** 2 for run in runs) / len(runs) + again
 
 
-def twice(runs: Sequence[float]) -> list[float]:
+def two_attempts_distribution(runs: Sequence[float]) -> list[float]:
     """Return the distribution of the total time of two attempts, with as many samples as `runs`."""
     both = sorted(first + second for first in runs for second in runs)
     return both[len(runs) // 2 :: len(runs)]
@@ -286,7 +286,7 @@ class _Turn:
 NO_TURN = _Turn(ENDLESS)
 
 
-class _Line:
+class _WaitingLine:
     """The simulated queue of the waiting jobs of one kind."""
 
     __slots__ = (
@@ -308,8 +308,8 @@ class _Line:
         self.pause = kind.pause_ms / step_ms
         # Each lot is [due time, jobs, part, run time of the previous attempt].
         self.lots: deque[list[float]] = deque()
-        self.limits: list[tuple[Places, int]] = []
-        self.pools: list[Places] = []
+        self.limits: list[tuple[SlotCapacity, int]] = []
+        self.pools: list[SlotCapacity] = []
         self.queue = QueueProjection()
         self.tenant = self.share = NO_TURN
 
@@ -323,19 +323,19 @@ class _Line:
         self.at = (self.at + rest) % count
         return found
 
-    def begun(self, at: float, jobs: int, ran: float) -> Begun:
+    def end_distribution(self, at: float, jobs: int, ran: float) -> StartedJobs:
         """Return the end distribution of jobs that start at `at`. Any job could have been the one
         to fail, so for retried jobs both run times count as uncertain."""
         if not ran:
-            return Begun(at, jobs, self.sorted_runs, self.varies)
-        self.runs_twice = self.runs_twice or twice(self.sorted_runs)
-        return Begun(at - ran, jobs, self.runs_twice, self.varies)
+            return StartedJobs(at, jobs, self.sorted_runs, self.varies)
+        self.runs_twice = self.runs_twice or two_attempts_distribution(self.sorted_runs)
+        return StartedJobs(at - ran, jobs, self.runs_twice, self.varies)
 
-    def at_work(self, ran: float, left: float) -> Begun:
+    def at_work(self, ran: float, left: float) -> StartedJobs:
         """Return the end distribution of jobs that have already run for `ran`, with a count of
         0."""
         longer = [run - ran for run in self.sorted_runs if run > ran > 0]
-        return Begun(0.0, 0, longer or [left], self.varies)
+        return StartedJobs(0.0, 0, longer or [left], self.varies)
 
     def repeated(self, attempts: int) -> int:
         """Return how many of these attempts are retried."""
@@ -358,7 +358,7 @@ class _Simulation:
         self._queues: dict[str, QueueProjection] = {}
         steps, step_ms = self._steps, self._step_ms
         self._pools = [
-            Places(max(pool.slots + more_slots.get(number, 0), 0), steps)
+            SlotCapacity(max(pool.slots + more_slots.get(number, 0), 0), steps)
             for number, pool in enumerate(outlook.pools)
         ]
         for places, pool in zip(self._pools, outlook.pools, strict=True):
@@ -367,7 +367,7 @@ class _Simulation:
                 places.changes[min(max(int(at_ms / step_ms), 0), steps)] += slots - before
                 before = slots
         self._slots = [max(accumulate(each.changes, initial=each.free)) for each in self._pools]
-        self._limits = [Places.of(limit, steps, step_ms) for limit in outlook.limits]
+        self._limits = [SlotCapacity.of(limit, steps, step_ms) for limit in outlook.limits]
         self._is_rated = any(limit.interval for limit in self._limits)
         self._shares = [_Turn(each.weight) for each in outlook.shares]
         self._lines = [self._line(kind, place) for place, kind in enumerate(outlook.kinds)]
@@ -382,11 +382,11 @@ class _Simulation:
         self._least = [0.0] * len(outlook.parts)  # earliest end that the slots allow
         self._ended: list[float | None] = [None] * len(outlook.parts)
         self._later = [0.0] * len(outlook.parts)
-        self._begun: dict[int, list[Begun]] = {}  # started jobs, by part
-        self._at_work: dict[tuple[int, int, int], Begun] = {}  # by part, kind and start time
+        self._begun: dict[int, list[StartedJobs]] = {}  # started jobs, by part
+        self._at_work: dict[tuple[int, int, int], StartedJobs] = {}  # by part, kind and start time
 
-    def _line(self, kind: Kind, number: int) -> _Line:
-        line = _Line(kind, number, self._step_ms)
+    def _line(self, kind: Kind, number: int) -> _WaitingLine:
+        line = _WaitingLine(kind, number, self._step_ms)
         line.pools = [self._pools[each] for each in kind.pools]
         line.limits = [(self._limits[each], cost) for each, cost in kind.limits]
         line.queue = self._queues.setdefault(kind.queue, QueueProjection(waits=[], held=Counter()))
@@ -479,31 +479,35 @@ class _Simulation:
     def _start_jobs(self, step: int) -> None:
         """Start jobs in the dispatcher's order: tenant's turn, priority, queue's turn, then age."""
         lines = self._lines
-        heap = [self._place(lines[number]) for number in self._waiting if not self._shut(number)]
+        heap = [
+            self._dispatch_order(lines[number])
+            for number in self._waiting
+            if not self._is_gated(number)
+        ]
         heapify(heap)
         while heap:
             line = lines[heap[0][-1]]
             if not self._start_first(line, step):
                 heappop(heap)
             elif line.lots:
-                heapreplace(heap, self._place(line))
+                heapreplace(heap, self._dispatch_order(line))
             else:
                 line.credit = 0.0
                 self._waiting.discard(line.number)
                 heappop(heap)
 
-    def _shut(self, number: int) -> bool:
+    def _is_gated(self, number: int) -> bool:
         line = self._lines[number]
         if line.kind.gate:
             line.queue.held[line.kind.gate] += 1
         return bool(line.kind.gate)
 
     @staticmethod
-    def _place(line: _Line) -> tuple[float, float, float, float, int]:
+    def _dispatch_order(line: _WaitingLine) -> tuple[float, float, float, float, int]:
         priority, due = line.kind.priority, line.lots[0][0]
         return line.tenant.had, priority, line.share.had, due, line.number
 
-    def _start_first(self, line: _Line, step: int) -> bool:
+    def _start_first(self, line: _WaitingLine, step: int) -> bool:
         """Start jobs from a kind's first lot. Return False if no more can start in this step."""
         cohort = line.lots[0]
         jobs, room, gate = int(cohort[1]), ENDLESS, ""
@@ -542,12 +546,14 @@ class _Simulation:
         return True
 
     @staticmethod
-    def _late(line: _Line) -> float:
+    def _late(line: _WaitingLine) -> float:
         """Return how long a job waits for a slot once its rate limit lets it start."""
         own = line.kind.priority, line.number
         return min((each.wait(own) for each in line.pools), default=0.0)
 
-    def _record_starts(self, line: _Line, places: list[Places], jobs: int, step: int) -> None:
+    def _record_starts(
+        self, line: _WaitingLine, places: list[SlotCapacity], jobs: int, step: int
+    ) -> None:
         cohort = line.lots[0]
         part, worked = int(cohort[2]), 0.0
         for lasts, count in line.draw(jobs):
@@ -558,7 +564,10 @@ class _Simulation:
             begun = cohort[0] if cohort[0] > step - 1 else step
             ended = self._end_attempts(line, part, count, begun, lasts, step)
             if part >= 0 and ended:
-                ends, others = line.begun(begun, ended, cohort[3]), self._begun.setdefault(part, [])
+                ends, others = (
+                    line.end_distribution(begun, ended, cohort[3]),
+                    self._begun.setdefault(part, []),
+                )
                 if others and others[-1].at == ends.at and others[-1].runs is ends.runs:
                     others[-1].jobs += ended  # Merging speeds up `last_end`.
                 else:
@@ -571,7 +580,9 @@ class _Simulation:
         if not cohort[1]:
             line.lots.popleft()
 
-    def _occupy(self, places: list[Places], step: int, lasts: float, jobs: int, taken: int) -> None:
+    def _occupy(
+        self, places: list[SlotCapacity], step: int, lasts: float, jobs: int, taken: int
+    ) -> None:
         """Schedule the release of capacity that jobs hold for `lasts` steps from `step` on. `taken`
         is the capacity that still has to be deducted at `step`."""
         whole = int(lasts)
@@ -584,7 +595,7 @@ class _Simulation:
             changes[second] += jobs * part
 
     def _end_attempts(
-        self, line: _Line, part: int, jobs: int, at: float, lasts: float, step: int
+        self, line: _WaitingLine, part: int, jobs: int, at: float, lasts: float, step: int
     ) -> int:
         """Schedule the retries among these attempts, and return how many attempts are final."""
         if again := line.repeated(jobs) if line.kind.again else 0:
@@ -608,7 +619,7 @@ class _Simulation:
         if self._left[part] or self._after[part]:
             return
         if begun := self._begun.pop(part, None):
-            self._later[part] = math.hypot(self._later[part], later(begun))
+            self._later[part] = math.hypot(self._later[part], p90_delay(begun))
             self._last[part] = last_end(begun)
         last = self._last[part] = max(self._last[part], self._least[part])
         if last < self._steps:
@@ -647,7 +658,7 @@ class _Simulation:
             self._end(number, 0, due + part.lasts_ms / self._step_ms, step)
 
 
-class Places:
+class SlotCapacity:
     """The capacity of one pool (its slots) or limit (the room under it). `changes` is the change of
     free capacity in each step."""
 
@@ -667,14 +678,14 @@ class Places:
         self.paces: dict[float, float] = {}  # `pace` summed by priority, as a cache
 
     @classmethod
-    def of(cls, limit: Limit, steps: int, step_ms: float) -> Places:
+    def of(cls, limit: Limit, steps: int, step_ms: float) -> SlotCapacity:
         found = cls(limit.jobs, steps)
         found.gate = limit.gate
         found.interval, found.tolerance = limit.interval_ms / step_ms, limit.tolerance_ms / step_ms
         found.next_start = limit.free_ms / step_ms
         return found
 
-    def _each(self, cost: int, late: float) -> float:
+    def _start_interval(self, cost: int, late: float) -> float:
         """Return the time between two starts. A late start is made up only within the burst
         allowance."""
         interval = self.interval * cost
@@ -685,11 +696,11 @@ class Places:
         if not self.interval or not cost:
             return ENDLESS
         left = step + 1 + self.tolerance - max(self.next_start, step)
-        return max(left // self._each(cost, late), 0.0)
+        return max(left // self._start_interval(cost, late), 0.0)
 
     def start(self, step: int, jobs: int, cost: int, late: float) -> None:
         if self.interval and cost:
-            self.next_start = max(self.next_start, step) + self._each(cost, late) * jobs
+            self.next_start = max(self.next_start, step) + self._start_interval(cost, late) * jobs
 
     def count(self) -> None:
         """End a step. While all slots are busy, its starts measure how often a slot frees up."""

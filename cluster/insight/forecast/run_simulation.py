@@ -219,7 +219,7 @@ class _SlotSearch:
         self._late_s = time.monotonic() + SEARCH_TIMEOUT_S
         self.answer = run(outlook)
 
-    def _with(self, pool: int, slots: int) -> Answer | None:
+    def _simulate_with(self, pool: int, slots: int) -> Answer | None:
         if not slots:
             return self.answer
         known = self._known[pool]
@@ -237,12 +237,12 @@ class _SlotSearch:
             return None
         pool = kinds[0].pools[0]
         most = max(MORE_MAX * self._outlook.pools[pool].slots, MORE_MAX)
-        best = self._with(pool, most)
+        best = self._simulate_with(pool, most)
         if best is None or not fits(best):
             return None
         low, high = 0, 1
         while high < most:
-            found = self._with(pool, high)
+            found = self._simulate_with(pool, high)
             if found is None:
                 return None
             if fits(found):
@@ -251,7 +251,7 @@ class _SlotSearch:
         high = min(high, most)
         while high - low > max(high // 50, 1):
             middle = (low + high) // 2
-            found = self._with(pool, middle)
+            found = self._simulate_with(pool, middle)
             if found is None:
                 return high
             low, high = (low, middle) if fits(found) else (middle, high)

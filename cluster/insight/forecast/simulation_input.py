@@ -47,7 +47,7 @@ class JobMix:
         self._sums: dict[Lane, tuple[list[int], list[int]]] = {}
         self._drawn = 0
 
-    def see(self, lane: Lane, kind: int, jobs: int, due_ms: float) -> None:
+    def add_existing(self, lane: Lane, kind: int, jobs: int, due_ms: float) -> None:
         """Records existing jobs of a kind. `draw` prefers those that became due in the last hour,
         because an old backlog is less representative."""
         self._seen[lane][kind] += jobs
@@ -74,7 +74,7 @@ class ForecastInput(Struct):
 
     * `unlike`: (actual, expected) arrivals for queues whose last hour differs from the day before.
     * `unknown`: tasks without a known run time, by queue.
-    * `steady`: queues with continuous arrivals but too little history to predict them.
+    * `steady_queues`: queues with continuous arrivals but too little history to predict them.
     * `doubts_ms`: the time from which a pool's size is unknown.
     * `small_samples`: the number of known runs for lanes that have too few.
     * `waiting`: the number of due jobs by queue.
@@ -156,7 +156,7 @@ class _Reader:
 
     # -- jobs ------------------------------------------------------------------------------------
 
-    def _apart(self, job_id: int, row: KeyRow | None) -> Apart:
+    def _constraints_of(self, job_id: int, row: KeyRow | None) -> Apart:
         turn = self._locks_by_job.get(job_id)
         if turn is None:
             if row is None:
@@ -204,7 +204,7 @@ class _Reader:
     def _read_job(self, job: Job) -> None:
         if job.id in self._awaiting.waiting:
             return
-        spec, apart = job.kind, self._apart(job.id, self._keyed.get(job.id))
+        spec, apart = job.kind, self._constraints_of(job.id, self._keyed.get(job.id))
         if job.state == lifecycle.RUNNING:
             self._running.append((job, apart))
         elif id(spec) not in self._left_out:
@@ -218,7 +218,9 @@ class _Reader:
             by_keys = Counter(map(self._keyed.get, span.ids()))
         for row, jobs in by_keys.items():
             if jobs:
-                self._wait(span.kind, self._apart(span.id, row), span.id, span.run_at_ms, jobs)
+                self._wait(
+                    span.kind, self._constraints_of(span.id, row), span.id, span.run_at_ms, jobs
+                )
 
     def _wait(self, spec: SpecRow, apart: Apart, job_id: int, due_ms: int, jobs: int) -> None:
         part = self.parts.find(job_id)
@@ -256,7 +258,7 @@ class _Reader:
                 self.parts.all[part].jobs += jobs
             self.lots.append(JobCohort(kind, jobs, due_ms, part))
             if bucket > 0:
-                self._come(spec.lane, due_ms, jobs)
+                self._count_arrivals(spec.lane, due_ms, jobs)
                 later = self.later.setdefault(spec.lane[0], {})
                 later[due_ms] = later.get(due_ms, 0) + jobs
             else:
@@ -282,7 +284,7 @@ class _Reader:
         """Records existing first attempts as evidence for the kinds and times of future
         arrivals."""
         if jobs > 0:
-            self._mix.see(lane, kind, jobs, due_ms)
+            self._mix.add_existing(lane, kind, jobs, due_ms)
             if due_ms <= 0:
                 self._usual.arrivals.add(lane, {int(self._now_ms + due_ms) // STEP_MS: jobs})
 
@@ -302,27 +304,27 @@ class _Reader:
 
     # -- what will come --------------------------------------------------------------------------
 
-    def _come(self, lane: Lane, due_ms: float, jobs: int) -> None:
+    def _count_arrivals(self, lane: Lane, due_ms: float, jobs: int) -> None:
         self._known[lane][int(self._now_ms + due_ms) // STEP_MS] += jobs
 
     def expect(self) -> None:
         """Adds the jobs that the daily pattern predicts, minus those already known to be coming."""
         for usual in self._awaiting.usual:
-            self._come(*usual)
+            self._count_arrivals(*usual)
         for number, part in enumerate(self.parts.all):
             for kind, jobs in part.lots if number not in self._awaiting.stages else ():
                 spec = self.kinds.all[kind]
                 if part.after:
                     self._dependent[spec.queue, spec.task] += jobs
                 else:
-                    self._come((spec.queue, spec.task), part.due_ms, jobs)
+                    self._count_arrivals((spec.queue, spec.task), part.due_ms, jobs)
         for kind, first_ms, every_ms in self.parts.more:
             spec, at_ms = self.kinds.all[kind], first_ms
             step_ms = max(every_ms, self._bucket_ms)
             while at_ms < self._horizon_ms:
                 jobs = max(round(step_ms / every_ms), 1)
                 self.lots.append(JobCohort(kind, jobs, at_ms))
-                self._come((spec.queue, spec.task), at_ms, jobs)
+                self._count_arrivals((spec.queue, spec.task), at_ms, jobs)
                 at_ms += step_ms
         arrivals = self._usual.arrivals
         for lane in [*arrivals.lanes()] if arrivals.knows_day else ():
@@ -331,10 +333,10 @@ class _Reader:
 
     def _expect_lane(self, lane: Lane) -> None:
         arrivals, known, rest = self._usual.arrivals, self._known.get(lane, Counter()), 0.5
-        now, early = arrivals.now, arrivals.early(lane)
+        now, early = arrivals.now, arrivals.early_burst(lane)
         for step in range(now, int(self._now_ms + self._horizon_ms) // STEP_MS + 1):
             is_burst = arrivals.is_burst(lane, step)
-            there = known[step] + (arrivals.came(lane, now) if step == now else 0)
+            there = known[step] + (arrivals.count_between(lane, now) if step == now else 0)
             left = max(arrivals.expected(lane, step) - there, 0.0)
             if is_burst and step < now + HOUR:
                 left, early = max(left - early, 0.0), max(early - left, 0.0)
@@ -352,10 +354,10 @@ class _Reader:
             rest %= 1
 
     def _add_new(self, lane: Lane, jobs: int, due_ms: float) -> None:
-        some = [*self._mix.draw(lane, jobs)] or [(self.kinds.usual(*lane), jobs)]
+        some = [*self._mix.draw(lane, jobs)] or [(self.kinds.typical_kind(*lane), jobs)]
         self.lots += [JobCohort(kind, count, due_ms) for kind, count in some]
 
-    def steady(self) -> set[str]:
+    def steady_queues(self) -> set[str]:
         """Returns the queues with continuous recent arrivals that do not come from schedules."""
         planned = {(row.spec.queue, row.spec.name) for row in self._state.tables.schedules.values()}
         planned.update(lane for lane, _, _ in self._awaiting.usual)
@@ -389,5 +391,6 @@ def build_input(
     unlike = dict(usual.arrivals.unusual_queues()) if knows_day else {}
     return ForecastInput(
         outlook, parts.named, knows_day, unlike, kinds.unknown, reader.later, parts.is_cut,
-        set() if knows_day else reader.steady(), force.doubts_ms, kinds.small_samples, reader.due,
+        set() if knows_day else reader.steady_queues(), force.doubts_ms, kinds.small_samples,
+        reader.due,
     )  # fmt: skip

@@ -17,7 +17,7 @@ from cluster.insight.scaling.worker_pools import LabelledPools
 from cluster.machine.queue_and_task_controls import SomeQueues
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workers.job_requirements import Wants, has, meets_requirements
+from cluster.machine.workers.job_requirements import Wants, meets_requirements, offered_amount
 from cluster.machine.workers.remembered_pools import PastPools, PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
 
@@ -57,13 +57,17 @@ class WorkerGroup(NamedTuple):
     rows: list[WorkerRow]
     slots: int = 0  # slots per worker, for workers that are expected back
 
-    def takes(self, queue: str, task: str, wants: Wants | None) -> bool:
+    def accepts(self, queue: str, task: str, wants: Wants | None) -> bool:
         is_asked = task in self.tasks and (queue in self.queues or "*" in self.queues)
         return is_asked and (wants is None or meets_requirements(self.labels, wants))
 
-    def places(self, wants: Wants) -> int:
+    def jobs_that_fit(self, wants: Wants) -> int:
         """Returns how many jobs with these resource needs fit on these workers at once."""
-        fitting = [has(self.labels, name) // amount for name, amount in wants.resources if amount]
+        fitting = [
+            offered_amount(self.labels, name) // amount
+            for name, amount in wants.resources
+            if amount
+        ]
         return min(fitting, default=0) * max(len(self.rows), 1)
 
 
@@ -101,7 +105,11 @@ class ForecastPools:
             row.id: place for place, group in enumerate(self.groups) for row in group.rows
         }
         factors = self._factors(wanted)
-        self.groups += [] if wanted else _gone(state, {group.queues for group in self.groups})
+        self.groups += (
+            []
+            if wanted
+            else _groups_of_departed_workers(state, {group.queues for group in self.groups})
+        )
         present = Counter[Queues]()
         for group in self.groups:
             present[group.queues] += len(group.rows)
@@ -146,14 +154,14 @@ class ForecastPools:
         found = [
             n
             for n, group in enumerate(self.groups)
-            if (group.rows or self.pools[n].changes) and group.takes(queue, task, wants)
+            if (group.rows or self.pools[n].changes) and group.accepts(queue, task, wants)
         ]
         groups = self.groups
         found.sort(key=lambda n: ("*" in groups[n].queues, len(groups[n].queues)))
         return found
 
 
-def _gone(state: State, present: Set[Queues]) -> Iterator[WorkerGroup]:
+def _groups_of_departed_workers(state: State, present: Set[Queues]) -> Iterator[WorkerGroup]:
     """Yields a group for each set of queues that no worker serves now, modelled on its last
     worker."""
     found: dict[Queues, WorkerSpec] = {}

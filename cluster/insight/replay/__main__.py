@@ -23,7 +23,7 @@ from quorate.wire.parsing.timestamp_or_time_of_day import MomentError, past_mome
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from .anonymize_log import Masks
-from .bisect import Found, Range, find
+from .bisect import BisectResult, Range, find
 from .condition_language import ConditionError, parse_condition
 from .incident_file import default_condition, export, unpack
 from .operator_actions import OperatorAction, words_of
@@ -113,7 +113,7 @@ def _ms(text: str) -> int:
     return round(past_moment(text).timestamp() * 1000)
 
 
-def _opened(args: argparse.Namespace, wanted: Range, scratch: Path) -> RecordedLog:
+def _open_log(args: argparse.Namespace, wanted: Range, scratch: Path) -> RecordedLog:
     """Opens the log. Raises BackupError if that fails or the log starts after the range."""
     record = open_record(args.data, scratch)
     oldest = record.starts[0].at_ms
@@ -129,7 +129,7 @@ def _bisect(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
     wanted = _range(args)
     if args.data is None:
         return {}, 0
-    record = _opened(args, wanted, scratch)
+    record = _open_log(args, wanted, scratch)
     result = search_result(record, args.until, wanted)
     return result, int(not result["found"])
 
@@ -139,7 +139,7 @@ def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
     _require_place(args.into)
     if args.data is None:
         return {}, 0
-    record = _opened(args, wanted, scratch)
+    record = _open_log(args, wanted, scratch)
     masks = None if args.open else Masks()
     until = args.until or default_condition(record, wanted)
     incident = export(record, until, wanted, args.into, scratch, masks)
@@ -202,7 +202,7 @@ def search_result(record: RecordedLog, until: str, wanted: Range) -> dict[str, A
     condition held from the start."""
     found = find(record, until, wanted)
     result: dict[str, Any] = {"until": until, "log_from": utc(record.starts[0].at_ms)}
-    if isinstance(found, Found):
+    if isinstance(found, BisectResult):
         return result | {
             "found": True,
             "already_at": None,

@@ -88,7 +88,7 @@ class Masks:
         self._taken: set[bytes] = set()
         self._last = b"", b""  # many jobs in a row often have the same payload
 
-    def meet(self, batch: Batch) -> None:
+    def learn_tenants(self, batch: Batch) -> None:
         """Learns the names of the tenants that a batch creates."""
         for each in batch.commands:
             command: Any = each
@@ -118,7 +118,7 @@ class Masks:
 
     def _ascii(self, found: re.Match[str]) -> str:
         """Replaces non-ASCII text with ASCII letters, preserving the number of characters."""
-        return self._made(found[0].encode(errors="replace"), 0).decode()[: len(found[0])]
+        return self._pseudonym(found[0].encode(errors="replace"), 0).decode()[: len(found[0])]
 
     def name(self, value: str) -> str:
         """Masks only the tenant prefix of a queue, task or schedule name."""
@@ -132,16 +132,16 @@ class Masks:
         if word.startswith(ESCAPED):
             return b"\\u0061"
         if len(word) > SHORT:
-            return self._made(word, 0)
+            return self._pseudonym(word, 0)
         known = self._short.get(word)
         if known is None and word.isdigit():
             known = self._short[word] = self._number(word)
         if known is None:
-            tried = (self._made(word, turn) for turn in range(TRIES))
+            tried = (self._pseudonym(word, turn) for turn in range(TRIES))
             # fallback when most short words are taken
             left = map(bytes, product(CAPITALS, repeat=len(word)))
             free = (each for each in chain(tried, left) if each not in self._taken)
-            known = next(free, None) or self._made(word, 0)
+            known = next(free, None) or self._pseudonym(word, 0)
             self._short[word] = known
             self._taken.add(known)
         return known
@@ -165,7 +165,7 @@ class Masks:
             if value < count:
                 return b"%d" % (value + least)
 
-    def _made(self, word: bytes, turn: int) -> bytes:
+    def _pseudonym(self, word: bytes, turn: int) -> bytes:
         size = min(len(word), 64)
         made = hashlib.blake2b(word, digest_size=size, key=self._key, salt=b"%d" % turn).digest()
         some = made.translate(TO_DIGITS if word.isdigit() else TO_LETTERS)
@@ -211,7 +211,10 @@ class Masks:
         if isinstance(row, Entry | NoteAct):
             changed["target"] = self._target(row.target)
         if isinstance(row, Entry):
-            changed |= {"before": self._shown(row.before), "after": self._shown(row.after)}
+            changed |= {
+                "before": self._mask_audit_value(row.before),
+                "after": self._mask_audit_value(row.after),
+            }
         if isinstance(row, Remade):
             changed["before"] = self.version_of(row.job_id, row.before)
         if isinstance(row, ChangeJob):
@@ -222,7 +225,7 @@ class Masks:
         kind = next((each for each in SHOWN if target.startswith(each)), None)
         return self.text(target) if kind is None else kind + self.name(target.removeprefix(kind))
 
-    def _shown(self, value: bytes) -> bytes:
+    def _mask_audit_value(self, value: bytes) -> bytes:
         """Masks a value of the audit trail, keeping its field names, numbers and booleans."""
         shown = msgspec.json.decode(value)
         if not isinstance(shown, dict):

@@ -68,9 +68,9 @@ class Arrivals:
         steps."""
         if schedule:
             return f"schedule {schedule}"
-        return CLUSTER if views.opening(self._state) is not None else ""
+        return CLUSTER if views.access_activation(self._state) is not None else ""
 
-    def most(self) -> list[SubmitterCount]:
+    def top_submitters(self) -> list[SubmitterCount]:
         """Returns the top submitters of the last minutes, largest first."""
         since = self._state.now_ms // MINUTE_MS - MINUTES_KEPT
         total: Counter[tuple[str, str]] = Counter()
@@ -101,7 +101,7 @@ class Range(NamedTuple):
     to_ms: float
 
 
-class Found(Struct, frozen=True):
+class BisectResult(Struct, frozen=True):
     """The condition last became true at entry `index`, or in the idle time before it.
 
     `did` are the related actions in that entry, and `before` the earlier ones, newest first. The
@@ -134,7 +134,7 @@ class _Interval(NamedTuple):
     following: StartingState | None
 
 
-def find(record: RecordedLog, text: str, wanted: Range) -> Found | NotFound:
+def find(record: RecordedLog, text: str, wanted: Range) -> BisectResult | NotFound:
     """Finds the last time that the condition `text` became true. Raises BackupError and
     ConditionError."""
     starts = [each for each in record.starts if each.at_ms <= wanted.to_ms]
@@ -151,7 +151,7 @@ def find(record: RecordedLog, text: str, wanted: Range) -> Found | NotFound:
             del intervals[1:-1]
     found = _search(record, text, intervals[-1], state, wanted)
     for interval in intervals[-2::-1]:
-        if isinstance(found, Found):
+        if isinstance(found, BisectResult):
             break
         earlier = _search(record, text, interval, interval.start.load(), wanted)
         if isinstance(earlier, NotFound):  # the last interval has the most complete actions
@@ -192,7 +192,7 @@ class _Watch:
         self._state = state
         self._wanted = wanted
         self._acts, self._arrivals = ActionCollector(state), Arrivals(state, self._condition.about)
-        self._found: Found | NotFound = NotFound()
+        self._found: BisectResult | NotFound = NotFound()
         self._holds: bool | None = None
 
     def begin(self, at_ms: int) -> None:
@@ -230,17 +230,21 @@ class _Watch:
 
     def _began(self, index: int, at_ms: int, did: list[OperatorAction]) -> None:
         about, last = self._condition.about, self._found
-        times, first_ms = (last.times + 1, last.first_ms) if isinstance(last, Found) else (1, at_ms)
-        before = [act for act in self._acts.about(about, SUSPECTS) if act not in did]
-        did = [act for act in did if act.concerns(about)]
-        self._found = Found(index, at_ms, did, before, self._arrivals.most(), times, first_ms)
+        times, first_ms = (
+            (last.times + 1, last.first_ms) if isinstance(last, BisectResult) else (1, at_ms)
+        )
+        before = [act for act in self._acts.actions_affecting(about, SUSPECTS) if act not in did]
+        did = [act for act in did if act.affects(about)]
+        self._found = BisectResult(
+            index, at_ms, did, before, self._arrivals.top_submitters(), times, first_ms
+        )
         self._holds = True
 
-    def result(self) -> Found | NotFound:
-        if isinstance(self._found, Found):
+    def result(self) -> BisectResult | NotFound:
+        if isinstance(self._found, BisectResult):
             return self._found
         about = self._condition.about
-        before = self._acts.about(about, SUSPECTS)
+        before = self._acts.actions_affecting(about, SUSPECTS)
         return replace(
             self._found,
             before=before,
@@ -250,7 +254,7 @@ class _Watch:
 
 def _search(
     record: RecordedLog, text: str, interval: _Interval, state: State, wanted: Range
-) -> Found | NotFound:
+) -> BisectResult | NotFound:
     watch = _Watch(text, state, wanted)
     if max(state.now_ms, interval.start.at_ms) >= wanted.from_ms:
         watch.begin(interval.start.at_ms)

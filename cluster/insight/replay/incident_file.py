@@ -190,7 +190,7 @@ def _write(
         for _, _, entry in record.entries(start.index):
             if stamp_ms(entry) > wanted.to_ms:
                 break
-            masks.meet(decode_batch(entry))
+            masks.learn_tenants(decode_batch(entry))
     since_ms = max(state.now_ms, start.at_ms)
     last = start.index
 
@@ -289,7 +289,7 @@ SAMPLE_INTERVAL_MS = 5_000  # minimum time between samples, as each scans all jo
 SAMPLES = 60  # samples in a bounded range; in an open range the interval grows
 
 
-class _Worst:
+class _Peaks:
     """The longest wait per queue and the dead letters per task, at the first sample and at their
     peak."""
 
@@ -301,7 +301,7 @@ class _Worst:
         self.waits |= _waits_ms(state)
         self.dead |= _dead(state)
 
-    def trouble(self) -> str:
+    def worst_condition(self) -> str:
         """Returns a condition for the worst problem, preferring one that began within the range.
         Its threshold is halfway to the peak, so that a fix that helps only a little does not
         pass."""
@@ -334,7 +334,7 @@ def default_condition(record: RecordedLog, wanted: Range) -> str:
         if state.now_ms < max(wanted.from_ms, next_ms):
             continue
         if worst is None:
-            worst, began_ms = _Worst(state), state.now_ms
+            worst, began_ms = _Peaks(state), state.now_ms
         else:
             worst.observe(state)
         end_ms = wanted.to_ms if wanted.to_ms < float("inf") else state.now_ms
@@ -347,7 +347,7 @@ def default_condition(record: RecordedLog, wanted: Range) -> str:
             f"the log in {record.where} has no entries in that time range: choose another time "
             "range"
         )
-    return worst.trouble()
+    return worst.worst_condition()
 
 
 def _waits_ms(state: State) -> Counter[str]:

@@ -59,7 +59,7 @@ class OperatorAction(Struct, frozen=True):
     things: frozenset[NamedResource]
     deed: UndoEntry | None = None
 
-    def concerns(self, thing: NamedResource) -> bool:
+    def affects(self, thing: NamedResource) -> bool:
         """Returns whether the action affects `thing`, directly or through a wildcard such as all
         queues."""
         return thing in self.things or NamedResource(thing.kind, EVERY) in self.things
@@ -128,7 +128,7 @@ class ActionCollector:
         target, before = AUDITED[type(inner)][1](self._state, inner)
         things = frozenset(_touched(self._state, inner))
         undo_entry = self._state.tables.undo_log.entries.get(getattr(inner, "undo_id", 0))
-        return _PendingCommand(inner, is_signed, target, _plain(before), things, undo_entry)
+        return _PendingCommand(inner, is_signed, target, _to_json_types(before), things, undo_entry)
 
     def take(self, step: Step) -> list[OperatorAction]:
         """Records and returns the actions of the entry that was just applied."""
@@ -146,12 +146,17 @@ class ActionCollector:
             if one.is_signed or is_part or not one.target:
                 continue
             action, audit_view = AUDITED[type(one.command)]
-            after = _plain(audit_view(state, one.command)[1])
+            after = _to_json_types(audit_view(state, one.command)[1])
             if one.before == after and after is not None:
                 continue  # it was refused, or changed nothing
             is_lost = isinstance(one.command, RemoveWorker) and one.command.lost
-            by = CLUSTER if is_lost or views.opening(state) is not None else ""
-            things = one.things | _named(one.target) | _shown(one.before) | _shown(after)
+            by = CLUSTER if is_lost or views.access_activation(state) is not None else ""
+            things = (
+                one.things
+                | _named(one.target)
+                | _queue_and_task(one.before)
+                | _queue_and_task(after)
+            )
             what = action, one.target, one.before, after
             acts.append(OperatorAction(step.index, state.now_ms, by, *what, things, one.deed))
         self.found.extend(acts)
@@ -188,7 +193,7 @@ class ActionCollector:
             self._parted.add(request)
         return is_known
 
-    def about(self, thing: NamedResource, limit: int) -> list[OperatorAction]:
+    def actions_affecting(self, thing: NamedResource, limit: int) -> list[OperatorAction]:
         """Returns up to `limit` recent actions that affect `thing`, newest first, plus older
         setting changes that still apply, up to twice `limit` in all. The cluster's own removals of
         workers are capped so that they do not crowd out operators' actions."""
@@ -198,7 +203,7 @@ class ActionCollector:
             if len(found) == 2 * limit:
                 break
             is_of_holder = act.action == CHANGE and not holders.isdisjoint(_named(act.target))
-            if not is_of_holder and not any(map(act.concerns, things)):
+            if not is_of_holder and not any(map(act.affects, things)):
                 continue
             still_holds = act.settings - changed
             changed |= still_holds
@@ -249,14 +254,16 @@ def _templates(state: State, thing: NamedResource) -> Iterator[NamedResource]:
 def _of_trail(entry: Entry, index: int, seen: Iterable[_PendingCommand]) -> OperatorAction:
     before, after = msgspec.json.decode(entry.before), msgspec.json.decode(entry.after)
     own = [one for one in seen if one.target == entry.target]
-    things = _named(entry.target).union(_shown(before), _shown(after), *(one.things for one in own))
+    things = _named(entry.target).union(
+        _queue_and_task(before), _queue_and_task(after), *(one.things for one in own)
+    )
     undo_entry = own[0].deed if own else None
     return OperatorAction(
         index, entry.at_ms, entry.by, entry.action, entry.target, before, after, things, undo_entry
     )
 
 
-def _plain(shown: Any) -> Any:
+def _to_json_types(shown: Any) -> Any:
     """Converts a value to plain JSON types, as in the audit trail."""
     return msgspec.json.decode(msgspec.json.encode(shown))
 
@@ -267,7 +274,7 @@ def _named(target: str) -> frozenset[NamedResource]:
     return frozenset({NamedResource(kind, name)})
 
 
-def _shown(value: Any) -> frozenset[NamedResource]:
+def _queue_and_task(value: Any) -> frozenset[NamedResource]:
     """Returns the queue and task that an audited value, such as a schedule, names."""
     if not isinstance(value, dict):
         return frozenset()

@@ -17,9 +17,9 @@ from msgspec import Struct, structs
 
 from cluster.backup import BackupError
 from cluster.backup.archived_log_coverage import digest_of
-from cluster.backup.listing import ListedBackup, folder_of, has_log, listed
+from cluster.backup.listing import ListedBackup, folder_of, has_log, list_backups
 from cluster.backup.log_archive import kept_entries, stamp_ms, utc
-from cluster.backup.object_store import fetched, fetched_log, is_address
+from cluster.backup.object_store import fetched_log, is_address, local_copy
 from cluster.backup.open_compressed_backup import open_bundle
 from cluster.backup.raft_log_download import BACKUPS, is_log, unpack_log
 from cluster.backup.restore import load_state
@@ -184,7 +184,7 @@ def _read(file: SnapshotFile, how: Callable[[Iterator[bytes]], T]) -> T:
 
 
 def _of_backups(text: str, scratch: Path) -> RecordedLog:
-    found = listed(text) if is_address(text) or Path(text).exists() else []
+    found = list_backups(text) if is_address(text) or Path(text).exists() else []
     folders = sorted({one.folder for one in found})
     if len(folders) > 1:
         raise BackupError(
@@ -208,7 +208,7 @@ def _of_backups(text: str, scratch: Path) -> RecordedLog:
 
 def leading_to(record: RecordedLog, file: str, scratch: Path) -> RecordedLog:
     """Returns the record with this backup added to its snapshots. Raises BackupError."""
-    starts = [*record.starts, *(_of_backup(one, scratch) for one in listed(file))]
+    starts = [*record.starts, *(_of_backup(one, scratch) for one in list_backups(file))]
     return record._replace(starts=sorted(starts, key=lambda start: start.index))
 
 
@@ -220,7 +220,7 @@ def _of_backup(backup: ListedBackup, scratch: Path) -> StartingState:
 
 
 def _load_backup(backup: ListedBackup, scratch: Path) -> State:
-    with open_bundle(fetched(backup.at, scratch)) as bundle:
+    with open_bundle(local_copy(backup.at, scratch)) as bundle:
         return load_state(bundle)[0]
 
 

@@ -227,11 +227,11 @@ def name_of(command: object) -> str:
 
 
 def origins(
-    record: RecordedLog, start: StartingState, last: int, places: Sequence[Place]
-) -> dict[Place, Origin]:
+    record: RecordedLog, start: StartingState, last: int, places: Sequence[StateLocation]
+) -> dict[StateLocation, Origin]:
     """Finds the commands that changed fields whose replayed values differ from the cluster's. It
     replays from `start` through entry `last`, and omits places that did not change."""
-    state, found = start.load(), dict[Place, Origin]()
+    state, found = start.load(), dict[StateLocation, Origin]()
     known = {place: value(state, place) for place in places}
     for index, _, entry in record.entries(start.index):
         if index > last:
@@ -244,8 +244,8 @@ def origins(
 
 def _note(
     state: State,
-    known: dict[Place, str | None],
-    found: dict[Place, Origin],
+    known: dict[StateLocation, str | None],
+    found: dict[StateLocation, Origin],
     entry: int,
     command: str,
 ) -> None:
@@ -263,7 +263,7 @@ EACH_MAX = 3  # differences per kind; further ones usually follow from these
 CHARACTERS_MAX = 200
 
 
-class Place(NamedTuple):
+class StateLocation(NamedTuple):
     """A location in the state, such as field `priority` of `job` 17. An empty field means the whole
     row."""
 
@@ -275,7 +275,7 @@ class Place(NamedTuple):
 class Difference(NamedTuple):
     """The value at a place in this release's state (`here`) and in the cluster's (`there`)."""
 
-    place: Place
+    place: StateLocation
     here: str
     there: str
 
@@ -288,7 +288,7 @@ def differences(here: State, there: State) -> Iterator[Difference]:
         yield from islice(_of_kind(kind, here, there), EACH_MAX)
 
 
-def value(state: State, place: Place) -> str | None:
+def value(state: State, place: StateLocation) -> str | None:
     """Returns the value at a place as text, or None if the row does not exist."""
     row = _row(state, place.kind, place.name)
     if row is None:
@@ -315,10 +315,10 @@ def _of_kind(kind: str, here: State, there: State) -> Iterator[Difference]:
             if one is not None and _row(there, kind, one[0]) is not None:
                 name, is_here = (other or one)[0], False
             texts = ("is there", "is missing")
-            yield Difference(Place(kind, name, ""), *(texts if is_here else texts[::-1]))
+            yield Difference(StateLocation(kind, name, ""), *(texts if is_here else texts[::-1]))
             return  # later rows are no longer aligned
         for field, *values in _differing_fields(one[1], other[1], ""):
-            yield Difference(Place(kind, one[0], field), *map(_as_text, values))
+            yield Difference(StateLocation(kind, one[0], field), *map(_as_text, values))
 
 
 def _differing_fields(here: Any, there: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
@@ -328,19 +328,19 @@ def _differing_fields(here: Any, there: Any, path: str) -> Iterator[tuple[str, A
     elif isinstance(here, Struct):
         for name in here.__struct_fields__:
             yield from _differing_fields(
-                getattr(here, name), getattr(there, name), _inner(path, name)
+                getattr(here, name), getattr(there, name), _child_path(path, name)
             )
     elif isinstance(here, dict) and here.keys() == there.keys():
         for name, each in here.items():
-            yield from _differing_fields(each, there[name], _inner(path, str(name)))
+            yield from _differing_fields(each, there[name], _child_path(path, str(name)))
     elif isinstance(here, (list, tuple)) and len(here) == len(there):
         for place, each in enumerate(here):
-            yield from _differing_fields(each, there[place], _inner(path, str(place)))
+            yield from _differing_fields(each, there[place], _child_path(path, str(place)))
     elif here != there:
         yield path, here, there
 
 
-def _inner(path: str, name: str) -> str:
+def _child_path(path: str, name: str) -> str:
     return f"{path}.{name}" if path else name
 
 
@@ -366,7 +366,7 @@ def _rows(state: State, kind: str) -> Iterator[tuple[str, Any]]:
         return ((name, schedule_entry(row)) for name, row in tables.schedules.items())
     if kind in ("request", "unique"):
         named = tables.requests if kind == "request" else tables.uniques
-        return ((name, _plain(row)) for name, row in named.items())
+        return ((name, _comparable_fields(row)) for name, row in named.items())
     table = tables.standalone[kind]
     if isinstance(table, RecordTable):
         return ((str(place), record) for place, record in enumerate(table.records()))
@@ -389,10 +389,14 @@ def _row(state: State, kind: str, name: str) -> Any:
 
 
 def _job(job: Job) -> dict[str, Any]:
-    return {**_plain(job.kind.spec), **_plain(job), **_plain(job.extra)}
+    return {
+        **_comparable_fields(job.kind.spec),
+        **_comparable_fields(job),
+        **_comparable_fields(job.extra),
+    }
 
 
-def _plain(row: Struct | None) -> dict[str, Any]:
+def _comparable_fields(row: Struct | None) -> dict[str, Any]:
     """Returns a row's fields, with timers as due times and without `kind` and `extra`."""
     if row is None:
         return {}

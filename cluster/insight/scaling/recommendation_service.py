@@ -21,7 +21,7 @@ from cluster.insight.scaling.slot_demand import (
     needs,
 )
 from cluster.insight.scaling.worker_pools import LabelledPools, SameCode, build_pools
-from cluster.machine.time.soon_due_estimate import Kind, coming
+from cluster.machine.time.soon_due_estimate import Kind, count_due_until
 from cluster.machine.workers.job_requirements import RESOURCE
 from cluster.machine.workers.remembered_pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
@@ -63,7 +63,7 @@ class StartupTimes:
     def of(self, pool: PoolKey) -> int:
         return max(self._took_ms.get(pool, (ASSUMED_MS,)))
 
-    def see(self, found: dict[PoolKey, SlotDemand], now_ms: int) -> None:
+    def observe(self, found: dict[PoolKey, SlotDemand], now_ms: int) -> None:
         """Records which pools want more workers, and measures the delay when one has registered."""
         for gone in self._asked_ms.keys() - found.keys():
             del self._asked_ms[gone]
@@ -154,7 +154,7 @@ class Scaling:
             slices = Slices(self.clock)
             found = await self._find(slices, target_s, expected)
             if target_s == self._target_s:
-                self._lead.see(found, self._raft.now_ms)
+                self._lead.observe(found, self._raft.now_ms)
             self._cache.pop(target_s, None)
             while len(self._cache) >= TARGETS_MAX:
                 del self._cache[next(iter(self._cache))]
@@ -167,9 +167,11 @@ class Scaling:
     async def _find(self, slices: Slices, target_s: float, expected: Expected) -> Needs:
         state, now_ms = self._raft.state, self._raft.now_ms
         groups = await slices.run(count_waiting(self._ready, state))
-        soon = await slices.run(coming(state, now_ms + MAX_MS))
+        soon = await slices.run(count_due_until(state, now_ms + MAX_MS))
         groups += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in soon.items()]
-        there = await slices.run(build_pools(state, _asked(group.kind for group in groups), now_ms))
+        there = await slices.run(
+            build_pools(state, _relevant_labels(group.kind for group in groups), now_ms)
+        )
         self.times.running_s = there.running_s
         found = await slices.run(
             needs(state, there, groups, self.times, target_s, now_ms, self._lead.of)
@@ -253,7 +255,7 @@ class Scaling:
         return lambda: _metrics(cached.found) if cached is not None else ()
 
 
-def _asked(kinds: Iterable[Kind]) -> set[str]:
+def _relevant_labels(kinds: Iterable[Kind]) -> set[str]:
     """Returns the worker labels that these job kinds require, avoid or use as resources."""
     found = set[str]()
     for wants in {kind.wants for kind in kinds if kind.wants is not None}:

@@ -105,7 +105,7 @@ class RunTimes:
         begun_ms = self._clock.monotonic_ms()
         try:
             found = await self._read(DAY_MS, self._clock.now_ms() - DAYS * DAY_MS, "task")
-            self._of_lane, self._of_task = await asyncio.to_thread(_means, found)
+            self._of_lane, self._of_task = await asyncio.to_thread(_mean_run_times, found)
             since_ms = self._clock.now_ms() - RECENT_MS
             self._recent = {k: v for k, v in self._recent.items() if v.ended_ms > since_ms}
         except HistoryError as error:
@@ -120,7 +120,7 @@ class RunTimes:
             self._reading = None
 
 
-def _means(found: Mapping[Key, Total]) -> tuple[dict[Lane, float], dict[str, float]]:
+def _mean_run_times(found: Mapping[Key, Total]) -> tuple[dict[Lane, float], dict[str, float]]:
     lanes, tasks = defaultdict[Lane, Total](Total), defaultdict[str, Total](Total)
     for key, total in found.items():
         for one in (lanes[key.queue, key.name], tasks[key.name]) if key.name else ():

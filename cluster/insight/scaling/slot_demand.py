@@ -93,10 +93,10 @@ def needs(
             continue
         run_s = times.usual_s(kind.queue, kind.name)
         asked = min(group.jobs * run_s / target_s, group.jobs)
-        let, gate = limits.let(group, asked, run_s)
+        let, gate = limits.reserve(group, asked, run_s)
         need.slots += let * taker.slots_for(kind.wants)
         if kind.wants is None:
-            for other in pools.others(kind, taker):
+            for other in pools.other_pools(kind, taker):
                 shared[pool, other] += let  # type: ignore[assignment]
         need.work_s += group.jobs * run_s
         if group.due_ms:
@@ -135,7 +135,7 @@ def expect(
                 if step not in limits:
                     limits[step] = Limits(state, {})
                 asked = jobs * min(run_s * 1000 / DUE_STEP_MS, 1)
-                let, _ = limits[step].let(DemandGroup(kind, jobs), asked, run_s)
+                let, _ = limits[step].reserve(DemandGroup(kind, jobs), asked, run_s)
                 slots[need, step] += let  # type: ignore[assignment]
     for (need, _), much in slots.items():
         need.expected_slots = max(need.expected_slots, much)
@@ -249,7 +249,7 @@ class Limits:
         self._slots: dict[Subject, float] = {}
         self._starts: dict[Subject, float] = {}  # per second
 
-    def let(self, group: DemandGroup, slots: float, run_s: float) -> tuple[float, str]:
+    def reserve(self, group: DemandGroup, slots: float, run_s: float) -> tuple[float, str]:
         """Reserves up to `slots` for a group. Returns the slots that it can use and the gate that
         blocks the rest."""
         kind, tables = group.kind, self._tables
@@ -261,7 +261,7 @@ class Limits:
             asked += key_demands(tables, kind.asks)
         least, gate = slots, ""
         for demand in asked:
-            room = self._room(demand, kind.name, run_s) * group.values
+            room = self._headroom(demand, kind.name, run_s) * group.values
             if room < least:
                 least = room
                 is_breaker = demand.subject.kind == "breaker"
@@ -273,7 +273,7 @@ class Limits:
                 self._starts[subject] -= least / group.values / run_s * cost
         return least, gate
 
-    def _room(self, demand: Demand, name: str, run_s: float) -> float:
+    def _headroom(self, demand: Demand, name: str, run_s: float) -> float:
         limit, subject, running, cost = demand
         if limit.paused_ms:
             return 0.0

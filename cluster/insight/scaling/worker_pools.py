@@ -12,7 +12,12 @@ from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.soon_due_estimate import Kind
-from cluster.machine.workers.job_requirements import RESOURCE, Wants, has, meets_requirements
+from cluster.machine.workers.job_requirements import (
+    RESOURCE,
+    Wants,
+    meets_requirements,
+    offered_amount,
+)
 from cluster.machine.workers.remembered_pools import PastPool, PastPools, PoolKey, pool_of
 from quorate.wire.workers import BUILT_IN_TASKS
 
@@ -46,7 +51,7 @@ class Offer(NamedTuple):
     queues: frozenset[str]
     labels: Mapping[str, str]
 
-    def takes(self, queue: str, wants: Wants | None) -> bool:
+    def accepts(self, queue: str, wants: Wants | None) -> bool:
         is_served = queue in self.queues or ANY in self.queues
         return is_served and (wants is None or meets_requirements(self.labels, wants))
 
@@ -55,7 +60,9 @@ class Offer(NamedTuple):
         leave other slots unusable."""
         each = self.pool.slots_each()
         amounts = wants.resources if wants is not None else ()
-        fits = min((has(self.labels, name) // much for name, much in amounts if much), default=0)
+        fits = min(
+            (offered_amount(self.labels, name) // much for name, much in amounts if much), default=0
+        )
         return max(each / fits, 1.0) if fits else 1.0
 
 
@@ -86,7 +93,7 @@ class WorkerPools:
         """Does what `taker` does, but only considers pools whose workers have offered the task."""
         for offers in (self._offers, self._past):
             for offer in offers.get(kind.name, ()):
-                if offer.takes(kind.queue, kind.wants):
+                if offer.accepts(kind.queue, kind.wants):
                     return offer
         return None
 
@@ -94,7 +101,7 @@ class WorkerPools:
         """Picks a pool for a task that no worker has offered, in a queue that no worker serves: the
         pool that served the queue before, or else a new pool."""
         for offer in chain(self._past_queues.get(kind.queue, ()), self._past_queues.get(ANY, ())):
-            if offer.takes(kind.queue, kind.wants):
+            if offer.accepts(kind.queue, kind.wants):
                 return offer
         if kind.wants is not None:
             return None
@@ -102,10 +109,10 @@ class WorkerPools:
         pool = self.pools.setdefault(key, Pool(key))
         return Offer((), pool, frozenset(key[1]), {})
 
-    def others(self, kind: Kind, taker: Offer) -> Iterator[Pool]:
+    def other_pools(self, kind: Kind, taker: Offer) -> Iterator[Pool]:
         """Yields the other current pools that also accept such jobs."""
         for offer in self._offers.get(kind.name, ()):
-            if offer.pool is not taker.pool and offer.takes(kind.queue, kind.wants):
+            if offer.pool is not taker.pool and offer.accepts(kind.queue, kind.wants):
                 yield offer.pool
 
     def of_task(self, name: str) -> Iterator[Pool]:

@@ -186,7 +186,7 @@ class Openings:
         if row is not None:
             grace_until_ms = shift.due(row.grace_until_ms, row.since_ms)
             self.opening = replace(
-                row, since_ms=shift.past(row.since_ms), grace_until_ms=grace_until_ms
+                row, since_ms=shift.correct_past(row.since_ms), grace_until_ms=grace_until_ms
             )
 
     def check(self) -> None:

@@ -127,7 +127,11 @@ class Rows(ABC, Generic[K, Row]):
         for row in [*self._rows.values()]:
             times = {each: at_ms for each in self.timestamp_fields if (at_ms := getattr(row, each))}
             if times:
-                self.put(replace(row, **{each: shift.past(at_ms) for each, at_ms in times.items()}))
+                self.put(
+                    replace(
+                        row, **{each: shift.correct_past(at_ms) for each, at_ms in times.items()}
+                    )
+                )
 
     def check(self) -> None:
         """Check nothing by default, because independent rows have no invariants."""

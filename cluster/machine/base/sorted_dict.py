@@ -98,10 +98,10 @@ def names_after(
     for beginning in beginnings:
         for table in tables:
             found = table.since(max(place, beginning))
-            ranges.append(takewhile(_begins(beginning), found) if beginning else found)
+            ranges.append(takewhile(_has_prefix(beginning), found) if beginning else found)
     each = (name for name, _ in groupby(merge(*ranges)) if name > place)
     return list(islice(each, limit))
 
 
-def _begins(beginning: str) -> Any:
+def _has_prefix(beginning: str) -> Any:
     return lambda name: name.startswith(beginning)

@@ -22,7 +22,12 @@ from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
 from cluster.machine.durable.step_journal import BROKEN, ENDED, Call, Function, Wait
-from cluster.machine.durable.steps_kept_on_retry import REPAIRED, followed, mark_undone, repeat
+from cluster.machine.durable.steps_kept_on_retry import (
+    REPAIRED,
+    mark_undone,
+    records_before_last_step,
+    trim_for_retry,
+)
 from cluster.machine.durable.wakeups import end_wait, functions
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
@@ -182,7 +187,7 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
 def _correct(state: State, row: Function, called: Called, outcome: bytes) -> None:
     """Replace the failure record of a call that has since been retried and completed. When the
     failed caller is retried, it continues with that result."""
-    handled = followed(row) if state.level >= ISOLATION else 0
+    handled = records_before_last_step(row) if state.level >= ISOLATION else 0
     records = tuple(
         replace(
             each,
@@ -251,7 +256,7 @@ def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) 
             if wait.awaited_job == job_id:
                 functions(state).close(function, wait)
     is_last = called.is_own and not _pass_on(state, row, job_id)
-    job = state.own(job_id) if is_last else None
+    job = state.mutable_job(job_id) if is_last else None
     may_need_undo = called.undo is not None and state.level >= ISOLATION
     reason = f"job {row.job_id}, which called it, {why}"
     if job is not None and not begin_clean_up(state, job, reason, effects):
@@ -329,7 +334,7 @@ def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: i
     """Make a retry of this dead letter wait for the last undo of its calls. Below feature level 12,
     the function also loses all of its records."""
     if state.level < ISOLATION:
-        repeat(state, row.job_id, forgets=True)
+        trim_for_retry(state, row.job_id, forgets=True)
     else:
         state.tables.callers.forget_failed(row.job_id)
         mark_undone(state, row.job_id, {each.wait.name for each in undone})

@@ -157,9 +157,10 @@ class Questions(Rows[int, Question]):
     def set_back(self, shift: Shift) -> None:
         for row in [*self.rows()]:
             moved = replace(
-                row, asked_ms=shift.past(row.asked_ms), due_ms=shift.due(row.due_ms, row.asked_ms),
+                row, asked_ms=shift.correct_past(row.asked_ms),
+                due_ms=shift.due(row.due_ms, row.asked_ms),
                 notify_ms=shift.due(row.notify_ms, shift.from_ms),
-                ended_ms=shift.past(row.ended_ms),
+                ended_ms=shift.correct_past(row.ended_ms),
             )  # fmt: skip
             if moved.end:
                 self.ended[row.id] = moved

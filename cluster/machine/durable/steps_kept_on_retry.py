@@ -45,7 +45,7 @@ def has_begun(state: State, job_id: int) -> bool:
     return bool(row.records or row.waits or row.attempt)
 
 
-def followed(row: Function) -> int:
+def records_before_last_step(row: Function) -> int:
     """Return how many records had been saved when the last completed step or call began."""
     done = (each for each in row.records if each.kind in (COMPLETED, ENDED))
     return max((each.began for each in done if not _is_undone(each)), default=0)
@@ -71,7 +71,7 @@ def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> 
     if row is None or state.level < ISOLATION or failed_steps == REPEAT:
         return None
     repeats_calls = failed_steps != KEEP and row.cancellation() is None
-    for record in row.records[: followed(row)]:
+    for record in row.records[: records_before_last_step(row)]:
         if repeats_calls and _is_undone(record):
             return Rejected.STEPS_FOLLOWED
         if _is_repaired(record) or (record.kind in (FAILED, BROKEN) and failed_steps != KEEP):
@@ -87,7 +87,7 @@ def _is_undone(record: Record) -> bool:
     return record.kind == ENDED and record.event_number == UNDONE
 
 
-def repeat(
+def trim_for_retry(
     state: State,
     job_id: int,
     first: int | None = None,
@@ -111,7 +111,7 @@ def repeat(
     if first is not None:  # Earlier failures stay: they decided the function's path.
         kept = [n < first and each.kind != TRIED for n, each in enumerate(row.records)]
     else:
-        handled = followed(row) if failed_steps == KEEP else 0
+        handled = records_before_last_step(row) if failed_steps == KEEP else 0
         kept = [
             not forgets and (each.kind not in AGAIN or (n < handled and each.kind != TRIED))
             for n, each in enumerate(row.records)
@@ -134,7 +134,7 @@ def begin(state: State, records: tuple[Record, ...]) -> None:
     if job is not None and submitted.count == 1 and job.id not in table.by_job:
         row = table.by_job[job.id] = table.new(job)
         table.put_records(row, records)
-        repeat(state, job.id, len(records))
+        trim_for_retry(state, job.id, len(records))
 
 
 def _filter_records(records: Sequence[Record], kept: Sequence[bool]) -> tuple[Record, ...]:

@@ -216,12 +216,12 @@ class Functions:
 
     def set_back(self, shift: Shift) -> None:
         for row in self.by_job.values():
-            row.left_ms = shift.past(row.left_ms)
+            row.left_ms = shift.correct_past(row.left_ms)
             self.put_records(row, tuple(_set_back(each, shift) for each in row.records))
             row.waits = tuple(
                 replace(
                     each, due_ms=shift.due(each.due_ms, each.opened_ms),
-                    opened_ms=shift.past(each.opened_ms),
+                    opened_ms=shift.correct_past(each.opened_ms),
                 )
                 for each in row.waits
             )  # fmt: skip
@@ -263,7 +263,7 @@ def _large_bytes(records: Sequence[Record]) -> int:
 
 
 def _set_back(record: Record, shift: Shift) -> Record:
-    at_ms = shift.past(record.at_ms)
+    at_ms = shift.correct_past(record.at_ms)
     if record.kind == SLEPT:  # The sleep may not have ended yet.
         at_ms = shift.due(record.at_ms, record.at_ms - record.took_ms)
     return replace(record, at_ms=at_ms)

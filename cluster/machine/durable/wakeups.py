@@ -33,7 +33,7 @@ def end_wait(
 ) -> None:
     """End a wait with a record. Notify the function's worker if the job is running, or make the job
     due if the function has suspended."""
-    table, job = functions(state), state.own(row.job_id)
+    table, job = functions(state), state.mutable_job(row.job_id)
     took_ms = max(state.now_ms - wait.opened_ms, 0)
     attempt = 0 if job is None else job.attempt
     table.close(row, wait)

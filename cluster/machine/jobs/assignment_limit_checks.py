@@ -58,12 +58,12 @@ class Demand(NamedTuple):
         """Return this demand for a resumed function, which does not count against rate limits."""
         return self if self.subject.kind == "breaker" else self._replace(cost=0)
 
-    def room(self, tables: Tables, now_ns: int) -> int:
+    def headroom(self, tables: Tables, now_ns: int) -> int:
         """Return how many jobs with this demand may start now."""
         if not self.limit.rate.count:
-            return self.limit.room(self.running, now_ns, now_ns, self.cost)
+            return self.limit.headroom(self.running, now_ns, now_ns, self.cost)
         free_ns = tables.starts.free_ns(self.subject, self.limit.rate)
-        return self.limit.room(self.running, free_ns, now_ns, self.cost)
+        return self.limit.headroom(self.running, free_ns, now_ns, self.cost)
 
 
 def demands(tables: Tables, lane: tuple[str, str]) -> list[Demand]:
@@ -114,7 +114,7 @@ def has_room(tables: Tables, worker_id: int, wants: Wants) -> bool:
     labels = tables.workers[worker_id].spec.labels
     return (
         meets_requirements(labels, wants)
-        and tables.job_keys.reservations.room(worker_id, labels, wants) > 0
+        and tables.job_keys.reservations.jobs_that_fit(worker_id, labels, wants) > 0
     )
 
 
@@ -142,7 +142,7 @@ class _Admission:
             asked = [demand.unrated() for demand in asked]
         begin, most = ids, len(ids)
         for demand in asked:
-            most = min(most, demand.room(tables, now_ns))
+            most = min(most, demand.headroom(tables, now_ns))
         if self._keyed and not self._keyed.keys().isdisjoint(ids):
             begin = self._take_places(ids, holders, most)
         elif most < len(ids):
@@ -168,7 +168,11 @@ class _Admission:
             for row in rows:
                 row.running += 1  # type: ignore[union-attr]
             return ids
-        take, may_take, lets = self._tables.job_keys.begin, self._may_take, self._tables.limits.lets
+        take, may_take, lets = (
+            self._tables.job_keys.begin,
+            self._may_take,
+            self._tables.limits.allows_one_more,
+        )
         is_limited, each_may = bool(self._tables.limits.keys), self._tables.limits.most.get
         for job_id, row, worker_id in zip(ids, rows, holders, strict=True):
             if len(begin) >= most:
@@ -207,7 +211,7 @@ class _Admission:
         asked = key_demands(tables, row.asks)
         if self._is_resuming((job_id,)):
             asked = [demand.unrated() for demand in asked]
-        if not all(demand.room(tables, self._now_ns) for demand in asked):
+        if not all(demand.headroom(tables, self._now_ns) for demand in asked):
             return False
         self._record_starts(asked, (job_id,))
         return True

@@ -19,7 +19,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.yielding_generators import in_steps
 from cluster.machine.command_results import PerJob, Rejected, Result
-from cluster.machine.durable.steps_kept_on_retry import REFUSE, repeat, why_not_retryable
+from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, why_not_retryable
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import ask_release
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
@@ -236,12 +236,15 @@ def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
     """Return a copy with corrected timestamps. The history may still be reading the original
     row."""
     job = new_row(letter.job)
-    job.created_ms, job.started_ms = shift.past(job.created_ms), shift.past(job.started_ms)
-    job.run_at_ms = shift.past(job.run_at_ms)
+    job.created_ms, job.started_ms = (
+        shift.correct_past(job.created_ms),
+        shift.correct_past(job.started_ms),
+    )
+    job.run_at_ms = shift.correct_past(job.run_at_ms)
     if job.extra is not None:
         extra = job.extra = replace(job.extra)
         set_extra_back(extra, letter.job.created_ms, letter.job.created_ms, shift)
-    return replace(letter, job=job, finished_ms=shift.past(letter.finished_ms))
+    return replace(letter, job=job, finished_ms=shift.correct_past(letter.finished_ms))
 
 
 @reduces(RetryFunctions)
@@ -315,7 +318,9 @@ def revive(
     if command.changes.payload is not None:
         job.payload = command.changes.payload
     forgets = command.changes.payload is not None
-    repeat(state, job.id, command.keeps, forgets=forgets, failed_steps=failed_steps_of(command))
+    trim_for_retry(
+        state, job.id, command.keeps, forgets=forgets, failed_steps=failed_steps_of(command)
+    )
     if command.release is not None:
         ask_release(tables.job_keys, job.id, command.release)
     job.failures = 0
@@ -452,7 +457,7 @@ def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[li
     chunks that may be empty. The caller may yield to the event loop between chunks."""
     # keeps the spec row alive, so its id() is not reused
     matches: dict[int, tuple[SpecRow, bool]] = {}
-    for ids in _portions(state, wanted, before_id):
+    for ids in _id_chunks(state, wanted, before_id):
         dead, found = state.tables.dead, list[Failure]()
         for letter in filter(None, map(dead.get, ids)):
             kind = letter.job.kind
@@ -460,7 +465,7 @@ def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[li
             if known is None:
                 if len(matches) >= KINDS_KEPT:
                     matches.clear()
-                known = matches[id(kind)] = kind, wanted.wants(kind.spec)
+                known = matches[id(kind)] = kind, wanted.matches_spec(kind.spec)
             if known[1]:
                 found.append(
                     Failure(
@@ -471,7 +476,7 @@ def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[li
         yield found
 
 
-def _portions(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[int]]:
+def _id_chunks(state: State, wanted: JobFilter, before_id: int) -> Iterator[list[int]]:
     """Yield chunks of candidate ids in descending order. They include every match."""
     dead = state.tables.dead
     if wanted.notes is not None:

@@ -40,7 +40,7 @@ def gate_facts(state: State, queue: str, name: str) -> GateFacts:
 def _held(state: State, asked: list[Demand]) -> set[str]:
     """Return the kinds of the limits that allow no start now."""
     now_ns = state.now_ms * MS_NS
-    return {each.subject.kind for each in asked if not each.room(state.tables, now_ns)}
+    return {each.subject.kind for each in asked if not each.headroom(state.tables, now_ns)}
 
 
 def add_gate_facts(state: State, found: list[JobView], *, also_waiting: bool = False) -> None:

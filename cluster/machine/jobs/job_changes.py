@@ -15,7 +15,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result
 from cluster.machine.durable.child_calls import cancel_calls
-from cluster.machine.durable.steps_kept_on_retry import has_begun, repeat
+from cluster.machine.durable.steps_kept_on_retry import has_begun, trim_for_retry
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob, HoldJobs, Remade, RemakeJobs
@@ -72,7 +72,7 @@ def change_job(state: State, command: ChangeJob, effects: Effects) -> Result:
     moves = command.run_at_ms is not None or command.changes.queue is not None
     if moves and job.run_at_ms == lifecycle.FOR_JOBS_MS:
         return Rejected.IN_USE  # it waits for other jobs or for locks
-    own = state.own(command.job_id)
+    own = state.mutable_job(command.job_id)
     assert own is not None
     _change(state, own, command, effects)
     return DONE
@@ -85,7 +85,7 @@ def repay(state: State, job: Job, payload: bytes, effects: Effects) -> bool:
     leave_cache(state, job.extra, job.id)
     at_once(cancel_calls(state, job.id, "has got another payload", effects))
     is_away = state.tables.functions.is_away(job.id, job.attempt)
-    return repeat(state, job.id, forgets=True) and is_away
+    return trim_for_retry(state, job.id, forgets=True) and is_away
 
 
 def run_at(state: State, job: Job, run_at_ms: int) -> None:
@@ -139,7 +139,7 @@ class CurrentDefinition(NamedTuple):
     version: int
 
 
-def made(state: State, job_id: int) -> CurrentDefinition | None:
+def current_definition(state: State, job_id: int) -> CurrentDefinition | None:
     """Return the definition of a pending job or dead letter, or None for any other job."""
     job, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
     if job is not None and job.state not in PENDING:
@@ -169,7 +169,7 @@ def hold_jobs(state: State, command: HoldJobs, effects: Effects) -> Steps[Result
             is_meant = job.state in PENDING and job.run_at_ms == command.held_ms
         else:
             is_meant = job is not None and job.state == lifecycle.READY
-        own = state.own(job_id) if is_meant else None
+        own = state.mutable_job(job_id) if is_meant else None
         if own is not None:
             own = withdraw_ready_job(state, own, effects) if own.state == lifecycle.READY else own
             run_at(state, own, command.until_ms)
@@ -207,7 +207,7 @@ def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Reje
         return Rejected.IN_USE  # it waits for other jobs or for locks
     if not _can_rename(state, job, each.unique_key):
         return Rejected.CONFLICT
-    own = state.own(each.job_id)
+    own = state.mutable_job(each.job_id)
     assert own is not None
     if own.state == lifecycle.READY:
         own = withdraw_ready_job(state, own, effects)

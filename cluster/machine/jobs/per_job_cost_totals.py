@@ -116,7 +116,9 @@ def share_slot(state: State, job: Job, slotless_ms: int) -> None:
         )
 
 
-def pay(state: State, job: Job, *, is_wasted: bool = False, is_reported: bool = True) -> None:
+def charge_failed_attempt(
+    state: State, job: Job, *, is_wasted: bool = False, is_reported: bool = True
+) -> None:
     """Charge a job for an attempt that ends without success. `is_reported` says whether the worker
     reported the end."""
     rate = state.tables.workers.rates.get(job.worker_id)

@@ -130,7 +130,7 @@ def _create_one_unique(
     one = JobGroup(group.spec, [payload], group.run_at_ms, group.expires_at_ms, group.deadline_ms)
     job_id = create_group(state, one, effects)[0]
     if key:
-        job = state.own(job_id)
+        job = state.mutable_job(job_id)
         assert job is not None
         extra = extra_of(job)
         extra.unique_key, extra.unique_ttl_ms = key, group.unique_ttl_ms
@@ -138,7 +138,7 @@ def _create_one_unique(
     return job_id
 
 
-def _begun(rows: Iterable[Job | None]) -> set[int]:
+def _running_ids(rows: Iterable[Job | None]) -> set[int]:
     return {row.id for row in rows if row is not None and row.state == lifecycle.RUNNING}
 
 
@@ -173,7 +173,7 @@ def _cancel(state: State, command: CancelJobs, effects: Effects) -> Steps[list[i
     jobs = state.own_all(ids)
     cleaning = _cleaning_up(state, ids) | _calls_to_stop(state, ids)
     if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
-        has_begun = _begun(jobs) if command.only_pending else ()
+        has_begun = _running_ids(jobs) if command.only_pending else ()
         live = {job.id: job for job in jobs if job is not None and job.id not in has_begun}
         yield from undo_log.keep_live(state, [live[i] for i in live if i not in cleaning])
     return _cancel_rows(state, command, jobs, cleaning, effects)
@@ -185,7 +185,7 @@ def _cancel_rows(
 ) -> list[int]:
     """Cancel the command's jobs. Those in `cleaning` must first clean up or report."""
     codes, calls = list[int](), _calls_to_stop(state, sorted(cleaning))
-    has_begun = _begun(jobs) if command.only_pending else ()
+    has_begun = _running_ids(jobs) if command.only_pending else ()
     for job_id, job in zip(command.job_ids, jobs, strict=True):
         if job is None or lifecycle.is_finished(job.state):
             known = 0 < job_id < state.next_job_id

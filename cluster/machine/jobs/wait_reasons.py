@@ -49,7 +49,7 @@ def takes_place(state: State, view: JobView) -> bool:
 def held_by(state: State, view: JobView, now_ms: int) -> list[Demand]:
     """Return the limits that block this job now."""
     asked = limits_of(state, view)
-    return [demand for demand in asked if not demand.room(state.tables, now_ms * MS_NS)]
+    return [demand for demand in asked if not demand.headroom(state.tables, now_ms * MS_NS)]
 
 
 def opens_ms(state: State, demand: Demand) -> int:

@@ -135,7 +135,7 @@ class Breakers(Rows[Subject, Breaker]):
 
     def set_back(self, shift: Shift) -> None:
         for row in [*self.open.values()]:
-            self.put(replace(row, opened_ms=shift.past(row.opened_ms)))
+            self.put(replace(row, opened_ms=shift.correct_past(row.opened_ms)))
 
     def check(self) -> None:
         rows = self._rows.values()

@@ -72,7 +72,7 @@ class Debt(NamedTuple):
 
     def next_ns(self, rate: Rate) -> int:
         """Return the earliest time of the next start under this rate."""
-        next_ns = self.free_ns - self.early_ns if self.is_of(rate) else self.under(rate)
+        next_ns = self.free_ns - self.early_ns if self.is_of(rate) else self.free_ns_under(rate)
         if rate.is_single and len(self.recent) >= rate.count:
             after_ms = rate.period_ms + LATENESS_MS  # a margin, because delivery times vary
             next_ns = max(next_ns, (self.recent[-rate.count] + after_ms) * MS_NS)
@@ -89,7 +89,7 @@ class Debt(NamedTuple):
                 early_ns = max(self.free_ns - due_ns - units * rate.interval_ns, 0)
         return self._replace(early_ns=early_ns, recent=recent)
 
-    def under(self, rate: Rate) -> int:
+    def free_ns_under(self, rate: Rate) -> int:
         """Return when the debt would be paid off under a different rate, capped at one period of
         that rate. Only the time of the last start is known, so earlier starts count as late as
         possible."""
@@ -140,7 +140,7 @@ class Starts:
         """Record `units` starts. Returns whether they were late enough that the next start may come
         much sooner than one interval from now."""
         before = self._debts.get(subject)
-        reserved = self._owe(subject, rate, units, now_ns)
+        reserved = self._add_debt(subject, rate, units, now_ns)
         if self.makes_up and rate.is_single:
             reserved = self._debts[subject] = reserved.after(before, rate, units, now_ns)
         self._debts.move_to_end(subject)
@@ -155,9 +155,9 @@ class Starts:
         expected_ns = now_ns + units * rate.interval_ns
         return expected_ns - reserved.next_ns(rate) > LATENESS_MS * MS_NS
 
-    def _owe(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> Debt:
+    def _add_debt(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> Debt:
         before = self._debts.get(subject)
-        free_ns = 0 if before is None else before.under(rate)
+        free_ns = 0 if before is None else before.free_ns_under(rate)
         owed_ns = max(free_ns - now_ns, 0) + units * rate.interval_ns
         free_ns = now_ns + min(max(owed_ns, 0), DEBT_MAX_NS)
         debt = Debt(free_ns, now_ns // MS_NS, rate.interval_ns, rate.tolerance_ns)
@@ -167,7 +167,7 @@ class Starts:
     def correct(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> None:
         """Adjust the debt by `units`, which may be negative, after a job has reported its actual
         cost."""
-        self._owe(subject, rate, units, now_ns)
+        self._add_debt(subject, rate, units, now_ns)
         if self._debts[subject].free_ns <= now_ns:
             self.forget(subject)
 
@@ -181,9 +181,9 @@ class Starts:
         for subject, debt in self._debts.items():
             free_ms, rest_ns = divmod(debt.free_ns, MS_NS)
             self._debts[subject] = debt._replace(
-                free_ns=shift.past(free_ms) * MS_NS + rest_ns,
-                started_ms=shift.past(debt.started_ms),
-                recent=tuple(map(shift.past, debt.recent)),
+                free_ns=shift.correct_past(free_ms) * MS_NS + rest_ns,
+                started_ms=shift.correct_past(debt.started_ms),
+                recent=tuple(map(shift.correct_past, debt.recent)),
             )
 
     def check(self) -> None:

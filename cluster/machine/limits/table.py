@@ -176,7 +176,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
         check."""
         return self.kind == "key" and bool(self.rate.count or self.paused_ms)
 
-    def room(self, running: int, free_ns: int, now_ns: int, cost: int = 1) -> int:
+    def headroom(self, running: int, free_ns: int, now_ns: int, cost: int = 1) -> int:
         """Return how many more jobs may start now, given the `running` jobs and a debt that ends at
         `free_ns`. Each job counts as `cost` starts. A job that costs more than the tolerance starts
         once there is no debt."""
@@ -256,7 +256,7 @@ class Limits(Rows[Subject, Limit]):
             found = self._filled_in[subject] = own.filled_in(each)
         return found
 
-    def lets(self, places: Places, *, going: bool = False) -> bool:
+    def allows_one_more(self, places: Places, *, going: bool = False) -> bool:
         """Return whether the concurrency limits of these key values allow one more job. Valid only
         if no key limit has a rate or a pause. `going` also counts assignments that are not yet
         committed."""

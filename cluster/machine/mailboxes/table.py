@@ -221,7 +221,7 @@ class Mailboxes:
             for messages in (box.unread, box.received):
                 messages.update({key: _set_back(each, shift) for key, each in messages.items()})
             for name, each in box.published.items():
-                box.published[name] = replace(each, at_ms=shift.past(each.at_ms))
+                box.published[name] = replace(each, at_ms=shift.correct_past(each.at_ms))
             if box.expires_ms:
                 self.set_expiry(box, shift.due(box.expires_ms, box.expires_ms - ENDED_KEPT_MS))
 
@@ -249,9 +249,9 @@ def _weight(boxes: Sequence[Mailbox]) -> int:
 def _set_back(message: Message, shift: Shift) -> Message:
     return replace(
         message,
-        sent_ms=shift.past(message.sent_ms),
-        received_ms=message.received_ms and shift.past(message.received_ms),
-        replied_ms=message.replied_ms and shift.past(message.replied_ms),
+        sent_ms=shift.correct_past(message.sent_ms),
+        received_ms=message.received_ms and shift.correct_past(message.received_ms),
+        replied_ms=message.replied_ms and shift.correct_past(message.replied_ms),
     )
 
 

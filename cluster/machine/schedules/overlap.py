@@ -168,7 +168,7 @@ def cancel_run(state: State, run_id: int, reason: str, effects: Effects) -> bool
     if flow is not None:
         command = CancelWorkflow(run_id, reason)
         return flow.cancelled is None and at_once(cancel_workflow(state, command, effects)) is DONE
-    job = state.own(run_id)
+    job = state.mutable_job(run_id)
     if job is not None and not begin_clean_up(state, job, reason, effects):
         cancel_one(state, job, reason, effects)
     return job is not None
@@ -181,7 +181,7 @@ def _has_clean_up(state: State, job_id: int) -> bool:
 def _clean_up(state: State, job_id: int, effects: Effects) -> bool:
     """Start the clean-up of a durable function's run. No later occurrence cuts the clean-up short.
     Return False if the run was already cancelled."""
-    job = state.own(job_id)
+    job = state.mutable_job(job_id)
     if job is None or cancelled_for(state, job) is not None:
         return False
     return begin_clean_up(state, job, REPLACED_TEXT, effects)
@@ -190,7 +190,7 @@ def _clean_up(state: State, job_id: int, effects: Effects) -> bool:
 def _terminate(state: State, job_id: int, effects: Effects) -> bool:
     """Cancel a run at once. It keeps its resources until its attempt ends, but the schedule does
     not wait for that."""
-    job = state.own(job_id)
+    job = state.mutable_job(job_id)
     if job is not None:
         cancel_one(state, job, REPLACED_TEXT, effects)
     if job_id in state.tables.stopping.by_job:

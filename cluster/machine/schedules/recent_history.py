@@ -131,7 +131,7 @@ def note_outcome(
 def shift_outcomes(recent: array[int], shift: Shift) -> None:
     """Adjust the end times after the cluster's time was set back."""
     for at in range(_FIELDS - 1, len(recent), _FIELDS):
-        recent[at] = shift.past(recent[at])
+        recent[at] = shift.correct_past(recent[at])
 
 
 def outcomes(row: ScheduleRow) -> Iterator[tuple[int, int, int, int]]:

@@ -120,8 +120,8 @@ class RunIndex(Rows[str, ScheduleRuns]):
     def set_back(self, shift: Shift) -> None:
         for row in self._rows.values():
             for record in row.records:
-                record.started_ms = shift.past(record.started_ms)
-                record.ended_ms = shift.past(record.ended_ms)
+                record.started_ms = shift.correct_past(record.started_ms)
+                record.ended_ms = shift.correct_past(record.ended_ms)
 
     def check(self) -> None:
         total = 0

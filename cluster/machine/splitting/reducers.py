@@ -145,5 +145,5 @@ def found_cell(state: State) -> None:
     for each in [*table.rows()]:
         table.drop(each.number)
     table.put(replace(row, stage="done"))
-    cells.become(state, cell, new_effects())
+    cells.become_cell(state, cell, new_effects())
     state.is_splitting = state.is_split_off = False

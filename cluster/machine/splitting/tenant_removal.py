@@ -57,7 +57,7 @@ class Removal:
     def _tenant_goes(self, tenant: str) -> bool:
         return (tenant in self._tenants) != self._is_inverse
 
-    def _goes(self, name: str) -> bool:
+    def _is_removed(self, name: str) -> bool:
         return self._tenant_goes(prefix_owner(name))
 
     def _setting_goes(self, owner: str) -> bool:
@@ -67,7 +67,7 @@ class Removal:
     def _jobs_go(self, job_ids: Iterable[int]) -> bool:
         """Return whether the first of these jobs that still exists is to be removed."""
         queue = next(queues_of(self._tables, job_ids), None)
-        return queue is not None and self._goes(queue)
+        return queue is not None and self._is_removed(queue)
 
     # -- rows that are found by their jobs, and therefore go first --------------------------------
 
@@ -77,7 +77,7 @@ class Removal:
             flow = tables.workflows.by_id.get(record.job_id)
             queue = f"{flow.owner}." if flow is not None else queue_of(tables, record.job_id)
             # An operator's key has no prefix. Once its job has ended, both sides keep it.
-            if self._setting_goes(prefix_owner(key)) if queue is None else self._goes(queue):
+            if self._setting_goes(prefix_owner(key)) if queue is None else self._is_removed(queue):
                 del tables.uniques[key]
             yield
 
@@ -98,7 +98,7 @@ class Removal:
                 tables.callers.drop(caller.job_id)
             yield
         for box in [*tables.mailboxes.by_job.values()]:
-            if self._goes(queue_of(tables, box.job_id) or box.queue):
+            if self._is_removed(queue_of(tables, box.job_id) or box.queue):
                 tables.mailboxes.drop(box)
             yield
 
@@ -118,7 +118,7 @@ class Removal:
     def jobs(self) -> Iterator[None]:
         """Remove the live jobs. The totals count them as skipped, so that no total decreases."""
         state, tables = self._state, self._tables
-        queues = {name for name in tables.queues if self._goes(name)}
+        queues = {name for name in tables.queues if self._is_removed(name)}
         for entry in [each for each in tables.jobs.entries() if each.kind.spec.queue in queues]:
             state.totals.skipped += entry.live
             ids = operations.discard(state, entry)
@@ -132,7 +132,7 @@ class Removal:
                 operations.release(state, row.letter.job, lifecycle.RUNNING)
                 self._drop_side_data(row.letter.job.id)
             yield
-        for queue in [name for name in tables.dead.by_queue if self._goes(name)]:
+        for queue in [name for name in tables.dead.by_queue if self._is_removed(name)]:
             for job_id in [*tables.dead.by_queue[queue]]:
                 tables.dead.drop(job_id)
                 self._drop_side_data(job_id)
@@ -163,16 +163,16 @@ class Removal:
         for row in [*tables.workers.values()]:
             queues = row.spec.queues or ("",)
             is_idle = not (row.running or tables.stopping.at_worker(row.id))
-            if is_idle and all(map(self._goes, queues)):
+            if is_idle and all(map(self._is_removed, queues)):
                 tables.workers.drop(row)
                 tables.workers.rates.pop(row.id, None)
             yield
-        tables[PastPools].forget_where(self._goes)
+        tables[PastPools].forget_where(self._is_removed)
 
     # -- rows that are found by their names -------------------------------------------------------
 
     def schedules(self) -> Iterator[None]:
-        for schedule_id in [name for name in self._tables.schedules if self._goes(name)]:
+        for schedule_id in [name for name in self._tables.schedules if self._is_removed(name)]:
             delete_schedule(self._state, DeleteSchedule(schedule_id), new_effects())
             yield
 
@@ -180,11 +180,11 @@ class Removal:
         tables = self._tables
         of_work = (tables.locks, tables.events, tables.alerts, tables.channels)
         for table in (*of_work, tables[Checkins], tables[Hooks], tables[Rules]):
-            for name in [name for name in table.by_name if self._goes(name)]:
+            for name in [name for name in table.by_name if self._is_removed(name)]:
                 table.drop(name)
                 yield
         for events in (tables[PastEvents], tables[Backlogs]):
-            for name in [name for name in events.by_name if self._goes(name)]:
+            for name in [name for name in events.by_name if self._is_removed(name)]:
                 events.drop(name)
                 yield
         for settings in (tables[Secrets], tables[SecretBindings], tables[Declarations]):
@@ -193,23 +193,23 @@ class Removal:
                 yield
         for template in [*tables[Templates].rows()]:
             is_shared = template.shared and not self._setting_goes(prefix_owner(template.name))
-            if self._goes(template.name) and not is_shared:
+            if self._is_removed(template.name) and not is_shared:
                 tables[Templates].drop(template.name)
             yield
         ended = tables[Questions].ended
-        for question_id in [row.id for row in ended.values() if self._goes(row.queue)]:
+        for question_id in [row.id for row in ended.values() if self._is_removed(row.queue)]:
             del ended[question_id]
 
     def incidents(self) -> Iterator[None]:
         state, incidents = self._state, self._tables.incidents
-        for row in [row for row in incidents.rows() if self._goes(row.alert)]:
+        for row in [row for row in incidents.rows() if self._is_removed(row.alert)]:
             if row.over_ms:
                 del incidents.by_id[row.id]
             else:
                 incidents.drop(row)
             responses(state).discard(row.id)
             yield
-        for name in [row.name for row in escalations(state).rows() if self._goes(row.name)]:
+        for name in [row.name for row in escalations(state).rows() if self._is_removed(row.name)]:
             escalations(state).discard(name)
 
     def limits(self) -> Iterator[None]:

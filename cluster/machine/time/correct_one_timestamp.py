@@ -39,17 +39,17 @@ class Shift(NamedTuple):
     since_ms: int = 0
     leaps: tuple[Leap, ...] = ()
 
-    def past(self, at_ms: int) -> int:
+    def correct_past(self, at_ms: int) -> int:
         """Correct the timestamp of a past event. It moves back only if it now lies in the
         future."""
-        return self._back(at_ms) if at_ms > self.to_ms else at_ms
+        return self._shift_back(at_ms) if at_ms > self.to_ms else at_ms
 
     def due(self, due_ms: int, decided_ms: int) -> int:
         """Correct a due time that was decided at `decided_ms`. It moves back if the clock was wrong
         then."""
-        return self._back(due_ms) if due_ms and decided_ms > self.to_ms else due_ms
+        return self._shift_back(due_ms) if due_ms and decided_ms > self.to_ms else due_ms
 
-    def _back(self, at_ms: int) -> int:
+    def _shift_back(self, at_ms: int) -> int:
         return max(at_ms - (self.from_ms - self.to_ms), 1)
 
 
@@ -64,6 +64,10 @@ def set_extra_back(extra: JobExtra, created_ms: int, waits_since_ms: int, shift:
 
 def _attempts(attempts: Iterable[Attempt], shift: Shift) -> list[Attempt]:
     return [
-        replace(each, started_ms=shift.past(each.started_ms), ended_ms=shift.past(each.ended_ms))
+        replace(
+            each,
+            started_ms=shift.correct_past(each.started_ms),
+            ended_ms=shift.correct_past(each.ended_ms),
+        )
         for each in attempts
     ]

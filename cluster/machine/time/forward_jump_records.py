@@ -25,7 +25,7 @@ def with_leap(leaps: Sequence[Leap], before_ms: int, after_ms: int) -> tuple[Lea
     return tuple(found)
 
 
-def across(leaps: Sequence[Leap], now_ms: int) -> Leap | None:
+def jump_spanning(leaps: Sequence[Leap], now_ms: int) -> Leap | None:
     """Return the recorded jump that spans this timestamp, or None."""
     over = (leap for leap in leaps if 0 < leap[0] <= now_ms < leap[1])
     return next(over, None)
@@ -35,11 +35,11 @@ def until(leaps: Sequence[Leap], now_ms: int) -> tuple[tuple[Leap, ...], int]:
     """Return the jumps that end by `now_ms`, and when the clock went wrong if `now_ms` is the true
     time. That is the start of the jump over `now_ms`, or else `now_ms` itself."""
     kept = tuple(leap for leap in leaps if leap[1] <= now_ms)
-    over = across(leaps, now_ms)
+    over = jump_spanning(leaps, now_ms)
     return kept, over[0] if over is not None else now_ms
 
 
-def lived(leaps: Sequence[Leap], after_ms: int, until_ms: int) -> Iterator[Leap]:
+def intervals_without_jumps(leaps: Sequence[Leap], after_ms: int, until_ms: int) -> Iterator[Leap]:
     """Yield the first and last timestamp of each part of (after, until] that no jump skipped."""
     first_ms = after_ms + 1
     for before_ms, next_ms in leaps:

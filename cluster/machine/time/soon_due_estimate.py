@@ -35,11 +35,11 @@ class Kind(NamedTuple):
 DueCounts = Counter[tuple[Kind, int]]  # job counts by kind and start of the time bucket
 
 
-def coming(state: State, until_ms: int) -> Steps[DueCounts]:
+def count_due_until(state: State, until_ms: int) -> Steps[DueCounts]:
     """Count the jobs that will be due by `until_ms`. The count is approximate: the state may change
     at a yield, and jobs that share a timer are assumed to be like the first of them."""
     found = DueCounts()
-    for timers in state.timers.wheel.near(until_ms):
+    for timers in state.timers.wheel.candidates_until(until_ms):
         for count, timer in enumerate(timers, 1):
             if not count % TIMERS_PER_YIELD:
                 yield

@@ -33,7 +33,12 @@ from cluster.machine.schedules.run_outcome_tracking import nominal_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, ScheduleRow, nominals
 from cluster.machine.time.correct_one_timestamp import Shift, is_named, set_extra_back
-from cluster.machine.time.forward_jump_records import LEAP_MS, lived, until, with_leap
+from cluster.machine.time.forward_jump_records import (
+    LEAP_MS,
+    intervals_without_jumps,
+    until,
+    with_leap,
+)
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
     DEADLINE,
@@ -67,7 +72,7 @@ def set_back(state: State, to_ms: int) -> None:
     for entry in state.tables.jobs.entries():
         _set_job_back(state, entry, shift)
     for job in state.tables.jobs.all_rows():
-        job.started_ms = shift.past(job.started_ms)
+        job.started_ms = shift.correct_past(job.started_ms)
         timers.wait(job)
     for schedule in state.tables.schedules.values():
         set_schedule_back(state, schedule, shift)
@@ -83,7 +88,7 @@ class DueTimeCorrection(NamedTuple):
     moves: bool  # its due time moves back, which keeps the remaining delay
 
 
-def judge(entry: JobEntry, shift: Shift) -> DueTimeCorrection:
+def due_time_correction(entry: JobEntry, shift: Shift) -> DueTimeCorrection:
     if entry.state == lifecycle.RUNNING or entry.run_at_ms <= shift.to_ms:
         return DueTimeCorrection(False, False)
     decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
@@ -111,20 +116,20 @@ def _is_suspended(entry: JobEntry) -> bool:
 
 
 def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
-    verdict, decided_ms = judge(entry, shift), _decided_ms(entry, shift)
+    verdict, decided_ms = due_time_correction(entry, shift), _decided_ms(entry, shift)
     if verdict.waits_again:
         _postpone(state, entry)
     elif verdict.moves:
         entry.run_at_ms = shift.due(entry.run_at_ms, decided_ms)
     elif entry.state in (lifecycle.READY, lifecycle.RUNNING):
-        entry.run_at_ms = shift.past(entry.run_at_ms)
+        entry.run_at_ms = shift.correct_past(entry.run_at_ms)
     if entry.extra is not None:
         attempts = entry.extra.attempts
         waits_since_ms = attempts[-1].ended_ms if attempts else entry.created_ms
         if _is_suspended(entry):
             waits_since_ms = shift.from_ms
         set_extra_back(entry.extra, entry.created_ms, waits_since_ms, shift)
-    entry.created_ms = shift.past(entry.created_ms)
+    entry.created_ms = shift.correct_past(entry.created_ms)
 
 
 def _set_links_back(state: State, shift: Shift) -> None:
@@ -261,14 +266,17 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
         _forget_waiting(row, resumed_ms)
     if row.changed_ms > shift.to_ms:
         row.plan = _anchored(row.plan, shift)
-    row.created_ms, row.changed_ms = shift.past(row.created_ms), shift.past(row.changed_ms)
+    row.created_ms, row.changed_ms = (
+        shift.correct_past(row.created_ms),
+        shift.correct_past(row.changed_ms),
+    )
     if row.events:
-        row.events = [replace(event, at_ms=shift.past(event.at_ms)) for event in row.events]
+        row.events = [replace(event, at_ms=shift.correct_past(event.at_ms)) for event in row.events]
     if row.recent is not None:
         shift_outcomes(row.recent, shift)
     for backfill in row.waiting.backfills.values() if row.waiting is not None else ():
-        backfill.created_ms = shift.past(backfill.created_ms)
-        backfill.finished_ms = shift.past(backfill.finished_ms)
+        backfill.created_ms = shift.correct_past(backfill.created_ms)
+        backfill.finished_ms = shift.correct_past(backfill.finished_ms)
         backfill.next_ms = shift.due(backfill.next_ms, shift.from_ms)
 
 
@@ -280,7 +288,7 @@ def _anchored(plan: Plan, shift: Shift) -> Plan:
         return tuple(
             each
             if is_named(each.anchor_ms)
-            else replace(each, anchor_ms=shift.past(each.anchor_ms))
+            else replace(each, anchor_ms=shift.correct_past(each.anchor_ms))
             for each in triggers
         )
 
@@ -303,7 +311,7 @@ def _ran_ahead(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> a
     """Return the ranges of nominal times after `after_ms` that have run or are about to run."""
     spans = sorted(
         (max(first_ms, after_ms + 1), last_ms)
-        for first_ms, last_ms in _ran(state, row, shift, after_ms)
+        for first_ms, last_ms in _accounted_intervals(state, row, shift, after_ms)
         if last_ms > after_ms and last_ms >= first_ms
     )
     found: list[int] = []
@@ -315,7 +323,9 @@ def _ran_ahead(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> a
     return nominals(found[: 2 * SPANS_MAX]) if found else None
 
 
-def _ran(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> Iterator[tuple[int, int]]:
+def _accounted_intervals(
+    state: State, row: ScheduleRow, shift: Shift, after_ms: int
+) -> Iterator[tuple[int, int]]:
     yield from _spans(row)
     known = list(outcomes(row))
     for _, _, nominal_ms, _ in known:
@@ -330,7 +340,9 @@ def _ran(state: State, row: ScheduleRow, shift: Shift, after_ms: int) -> Iterato
     if len(known) == OUTCOMES_MAX and known[0][3] > shift.to_ms:
         # More runs ended than are remembered. Assume that all on-time and catch-up runs happened.
         late, buffer = (waiting.late, waiting.buffer) if waiting is not None else ((), ())
-        yield from lived(shift.leaps, after_ms, buffer[0] - 1 if buffer else row.accounted_ms)
+        yield from intervals_without_jumps(
+            shift.leaps, after_ms, buffer[0] - 1 if buffer else row.accounted_ms
+        )
         late_ms = late[0] - 1 if late else row.accounted_ms
         for event in row.events or ():
             # The catch-up runs of an earlier period of wrong time may have been dropped with it.

@@ -14,7 +14,7 @@ from cluster.machine.base.feature_levels import BILLS
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import Numbered, Rejected, Result, Undone
 from cluster.machine.durable.step_journal import BROKEN
-from cluster.machine.durable.steps_kept_on_retry import repeat
+from cluster.machine.durable.steps_kept_on_retry import trim_for_retry
 from cluster.machine.effects import UNDONE, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
@@ -158,7 +158,7 @@ def _stop_followers(state: State, ids: list[int], effects: Effects) -> Steps[dic
         if have_begun(state, (job_id,)):
             codes[job_id] = int(Rejected.NOT_READY)
         else:
-            own = state.own(job_id)
+            own = state.mutable_job(job_id)
             assert own is not None
             _forget_callbacks(state, job_id)
             cancel_one(state, own, "what it followed was undone", effects)
@@ -301,7 +301,7 @@ def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None
         function.waits = ()  # The next attempt reopens them.
         function.size = sum(record.size for record in function.records)
         tables.functions.load([function])
-        repeat(state, job_id, _records_before(function, side_data.since_ms))
+        trim_for_retry(state, job_id, _records_before(function, side_data.since_ms))
     if (caller := side_data.callers.get(job_id)) is not None:
         side_data.needless.extend(state.tables.undo_log.undos_of(job_id))
         tables.callers.put(caller)

@@ -78,7 +78,7 @@ def amount_text(amount: int) -> str:
     return f"{amount // PARTS}.{amount % PARTS:03d}".rstrip("0").rstrip(".")
 
 
-def has(labels: Mapping[str, str], resource: str) -> int:
+def offered_amount(labels: Mapping[str, str], resource: str) -> int:
     """Return the amount of a resource that a worker with these labels offers."""
     return amount_of(labels.get(RESOURCE + resource, ""))
 
@@ -88,7 +88,7 @@ def meets_requirements(labels: Mapping[str, str], wants: Wants) -> bool:
     return (
         all(labels.get(name) == value for name, value in wants.requires)
         and not any(labels.get(name) == value for name, value in wants.avoids)
-        and all(has(labels, name) >= amount for name, amount in wants.resources)
+        and all(offered_amount(labels, name) >= amount for name, amount in wants.resources)
     )
 
 
@@ -111,7 +111,7 @@ class ResourceReservations:
         # Workers on which resources were freed, tracked if the leader sets this. Not replicated.
         self.freed: set[int] | None = None
 
-    def taken(self, worker_id: int, name: str) -> int:
+    def reserved_amount(self, worker_id: int, name: str) -> int:
         return self._taken.get((worker_id, name), 0)
 
     def reserve(self, worker_id: int, wants: Wants, sign: int) -> None:
@@ -125,10 +125,10 @@ class ResourceReservations:
             else:
                 self._taken.pop(place, None)
 
-    def room(self, worker_id: int, labels: Mapping[str, str], wants: Wants) -> int:
+    def jobs_that_fit(self, worker_id: int, labels: Mapping[str, str], wants: Wants) -> int:
         """Return how many jobs with these requirements fit into the worker's free resources."""
         rooms = (
-            (has(labels, name) - self._taken.get((worker_id, name), 0)) // amount
+            (offered_amount(labels, name) - self._taken.get((worker_id, name), 0)) // amount
             for name, amount in wants.resources
             if amount
         )
@@ -188,21 +188,25 @@ class RequirementChecker:
     def _check_workers(self, wants: Wants) -> int:
         workers, reservations = self._state.tables.workers, self._state.tables.job_keys.reservations
         some = workers.labels.with_all(wants.requires)
-        rows = self._takers() if some is None else self._among(workers[each] for each in some)
+        rows = (
+            self._takers()
+            if some is None
+            else self._serving_workers(workers[each] for each in some)
+        )
         found = MISSING
         for row in rows:
             if meets_requirements(row.spec.labels, wants):
-                if reservations.room(row.id, row.spec.labels, wants):
+                if reservations.jobs_that_fit(row.id, row.spec.labels, wants):
                     return ROOM
                 found = FULL
         return found
 
     def _takers(self) -> list[WorkerRow]:
         if self._all is None:
-            self._all = [*self._among(self._state.tables.workers.values())]
+            self._all = [*self._serving_workers(self._state.tables.workers.values())]
         return self._all
 
-    def _among(self, rows: Iterable[WorkerRow]) -> Iterable[WorkerRow]:
+    def _serving_workers(self, rows: Iterable[WorkerRow]) -> Iterable[WorkerRow]:
         for row in rows:
             queues = row.spec.queues
             is_asked = self._queue in queues or "*" in queues
@@ -214,8 +218,8 @@ class RequirementChecker:
         workers = self._state.tables.workers
         for name, value in wants.requires:
             known = workers.labels.values(name).get(value, ())
-            if not any(self._among(workers[each] for each in known)):
-                others = self._others(name)
+            if not any(self._serving_workers(workers[each] for each in known)):
+                others = self._sample_values(name)
                 if name == RELEASE:
                     there = f"; the available workers have {others}" if others else ""
                     return f"{NO_RELEASE}{value} yet{there}"
@@ -235,7 +239,7 @@ class RequirementChecker:
                 return f"it needs {amount_text(amount)} {name}, and no worker has {there}"
         return "no single worker has all that it needs"
 
-    def _others(self, name: str) -> str:
+    def _sample_values(self, name: str) -> str:
         """List a few of the values that the workers have for this label."""
         if name not in self._values:
             values = {v for row in self._takers() if (v := row.spec.labels.get(name)) is not None}
@@ -244,6 +248,6 @@ class RequirementChecker:
 
     def _most_of(self, name: str) -> int:
         if name not in self._most:
-            amounts = (has(row.spec.labels, name) for row in self._takers())
+            amounts = (offered_amount(row.spec.labels, name) for row in self._takers())
             self._most[name] = max(amounts, default=0)
         return self._most[name]

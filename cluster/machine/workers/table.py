@@ -233,7 +233,7 @@ class Workers(dict[int, WorkerRow]):
 
     def set_back(self, shift: Shift) -> None:
         for row in self.values():
-            row.registered_ms = shift.past(row.registered_ms)
+            row.registered_ms = shift.correct_past(row.registered_ms)
 
     def check(self) -> None:
         force = WorkerTotals()
@@ -299,7 +299,7 @@ def workers(
     return [_view(row) for row in islice(rows, limit)]
 
 
-def offering(state: State, limit: int) -> Iterator[WorkerRow]:
+def first_workers(state: State, limit: int) -> Iterator[WorkerRow]:
     """Return the first `limit` worker rows, read-only. Views would copy their lists of running
     jobs."""
     return islice(state.tables.workers.values(), limit)

@@ -54,11 +54,11 @@ from cluster.machine.workflows.step_readiness import (
     inputs_of,
     items_of,
     items_output,
-    judge,
     judge_with_nesting,
     payload_of,
     payload_parts,
     payloads_of,
+    step_verdict,
 )
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import hold_key, leave_key
@@ -124,7 +124,7 @@ def _advance(state: State, flow: Workflow, effects: Effects, moved: int | None) 
     if moved is None or flow.unjudged or flow.cancelled is not None or state.level < CORRECTIONS:
         flow.unjudged = False
         for place in range(len(flow.steps)):
-            room -= yield from _judge(state, flow, place, room, effects)
+            room -= yield from _advance_step(state, flow, place, room, effects)
     else:
         room -= yield from _follow(state, flow, moved, room, effects)
     may_skip = state.level >= HOLDS
@@ -147,14 +147,16 @@ def _follow(state: State, flow: Workflow, moved: int, room: int, effects: Effect
         place = heappop(concerned)
         if flow.steps[place].state != WAITING:
             continue
-        given += yield from _judge(state, flow, place, room - given, effects)
+        given += yield from _advance_step(state, flow, place, room - given, effects)
         if flow.steps[place].is_over:
             for later in followers[place]:
                 heappush(concerned, later)
     return given
 
 
-def _judge(state: State, flow: Workflow, place: int, room: int, effects: Effects) -> Steps[int]:
+def _advance_step(
+    state: State, flow: Workflow, place: int, room: int, effects: Effects
+) -> Steps[int]:
     """Start, skip, fail or cancel a step if its state calls for it. Return the payload bytes of its
     new jobs. `room` is the remaining byte budget."""
     plan, step = flow.plans[place], flow.steps[place]
@@ -175,7 +177,7 @@ def _judge(state: State, flow: Workflow, place: int, room: int, effects: Effects
             graph = state.tables.workflows.graphs[flow.id]
             verdict, cause = judge_with_nesting(state.level, flow, graph, place)
         else:
-            verdict, cause = judge(flow, plan)
+            verdict, cause = step_verdict(flow, plan)
     except StepError as error:
         end_step(state, flow, place, FAILED, str(error))
         return 0

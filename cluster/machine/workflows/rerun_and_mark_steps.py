@@ -231,7 +231,7 @@ def _stop(state: State, flow: Workflow, place: int, reason: str, effects: Effect
     for count, job_id in enumerate(_job_ids(step), 1):
         if count % CANCELLED_AT_ONCE == 0:
             yield
-        if (job := state.own(job_id)) is not None:
+        if (job := state.mutable_job(job_id)) is not None:
             cancel_one(state, job, reason, effects)
         if (stopping := tables.stopping.by_job.get(job_id)) is not None:
             tables.stopping.drop(stopping)

@@ -49,7 +49,7 @@ class StepError(Exception):
     """A step cannot start as it was defined. The message becomes its failure reason."""
 
 
-def judge(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
+def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
     """Return the verdict for a waiting step, with the first cause if the step is skipped. Raises
     StepError if a condition cannot be evaluated."""
     needed = plan.join or len(plan.after)
@@ -77,15 +77,15 @@ def judge(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
 
 
 def judge_with_nesting(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
-    """Return the verdict for a waiting step from level HOLDS on. In addition to `judge`, a nested
-    workflow is skipped as a whole, and a map step waits for its list."""
+    """Return the verdict for a waiting step from level HOLDS on. In addition to `step_verdict`, a
+    nested workflow is skipped as a whole, and a map step waits for its list."""
     for entry in graph.entries.get(place, ()):
         first = flow.steps[entry]
         # A wait that started and then lost a race is skipped, too, but its workflow goes on.
         if first.state == lifecycle.SKIPPED and not (first.started_ms and level >= ISOLATION):
             return Verdict.SKIP, first.reason
     plan = flow.plans[place]
-    verdict, cause = judge(flow, plan)
+    verdict, cause = step_verdict(flow, plan)
     if verdict is not Verdict.START or plan.each is None:
         return verdict, cause
     source = flow.steps[plan.each]

@@ -90,7 +90,7 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
     for count, job_id in enumerate(list(_jobs(flow)), 1):
         if count % CANCELLED_AT_ONCE == 0:
             yield
-        job = state.own(job_id)
+        job = state.mutable_job(job_id)
         if job is not None and not begin_clean_up(state, job, flow.cancelled, effects):
             cancel_one(state, job, flow.cancelled, effects)
     yield from advance(state, flow, effects)

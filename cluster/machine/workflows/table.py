@@ -357,13 +357,16 @@ class WorkflowTable:
 
     def set_back(self, shift: Shift) -> None:
         for row in self.by_id.values():
-            row.created_ms, row.ended_ms = shift.past(row.created_ms), shift.past(row.ended_ms)
-            row.paused_ms = shift.past(row.paused_ms) if row.paused_ms else 0
+            row.created_ms, row.ended_ms = (
+                shift.correct_past(row.created_ms),
+                shift.correct_past(row.ended_ms),
+            )
+            row.paused_ms = shift.correct_past(row.paused_ms) if row.paused_ms else 0
             if row.deadline_ms:
                 row.deadline_ms = shift.due(row.deadline_ms, shift.from_ms)
             for step in row.steps:
-                step.started_ms = shift.past(step.started_ms)
-                step.ended_ms = shift.past(step.ended_ms)
+                step.started_ms = shift.correct_past(step.started_ms)
+                step.ended_ms = shift.correct_past(step.ended_ms)
                 step.due_ms = shift.due(step.due_ms, shift.from_ms) if step.due_ms else 0
 
     def check(self) -> None:

@@ -36,7 +36,7 @@ class Ring:
             del self._points[bisect_left(self._points, point)]
         self._known.clear()
 
-    def near(self, key: str) -> list[tuple[int, int]]:
+    def nearest(self, key: str) -> list[tuple[int, int]]:
         """Return (distance, worker id) for each probe of the key, the nearest first."""
         found = self._known.get(key)
         if found is None:

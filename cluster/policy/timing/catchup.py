@@ -112,7 +112,7 @@ def decide(
     return Decision(case.launches, case.late, case.records.all(), following)
 
 
-def passed(
+def skip_paused_occurrences(
     plan: Plan,
     schedule_id: str,
     accounted_ms: int,

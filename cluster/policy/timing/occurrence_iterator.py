@@ -344,7 +344,7 @@ def _engine(plan: Plan, hash_id: str, holidays: frozenset[int]) -> Hits:
 
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
-def _bare(plan: Plan) -> tuple[Plan, bool]:
+def _cache_key(plan: Plan) -> tuple[Plan, bool]:
     """Return the plan without jitter and catch-up settings, as a cache key, and whether its
     instants depend on the schedule's id."""
     crons = [trigger.cron for trigger in (*plan.triggers, *plan.unless) if trigger.cron]
@@ -353,7 +353,7 @@ def _bare(plan: Plan) -> tuple[Plan, bool]:
 
 
 def _key(plan: Plan, schedule_id: str) -> tuple[Plan, str]:
-    bare, hashed = _bare(plan)
+    bare, hashed = _cache_key(plan)
     return bare, schedule_id if hashed else ""
 
 
@@ -375,7 +375,7 @@ def _jittered(
         return Occurrence(hit.at_ms, hit.at_ms, hit.notes)
     at_ms = fire_ms(schedule_id, hit.at_ms, following_ms, plan.jitter_ms)
     if following_ms is None and at_ms > hit.at_ms:
-        following_ms = yield from _following(plan, schedule_id, hit.at_ms, at_ms, calendars)
+        following_ms = yield from _next_run_ms(plan, schedule_id, hit.at_ms, at_ms, calendars)
         at_ms = fire_ms(schedule_id, hit.at_ms, following_ms, plan.jitter_ms)
     notes = hit.notes
     if at_ms > hit.at_ms:
@@ -391,7 +391,7 @@ def _span(length_ms: int) -> str:
     return f"{minutes} min {seconds} s" if minutes else f"{length_ms / 1000:.3g} s"
 
 
-def _following(
+def _next_run_ms(
     plan: Plan, schedule_id: str, after_ms: int, until_ms: int, calendars: Calendars
 ) -> Steps[int | None]:
     """Return the time of the next run, or None. The search may stop at `until_ms`."""

@@ -49,7 +49,7 @@ def check(plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars) -> Pl
     except GaveUp as gave_up:
         raise _too_sparse(plan, gave_up) from None
     if first is None:
-        raise _never(plan, now_ms)
+        raise _never_fires_error(plan, now_ms)
     return plan
 
 
@@ -178,7 +178,7 @@ def _spans(spans: tuple[Span, ...]) -> tuple[Span, ...]:
     return tuple(joined)
 
 
-def _never(plan: Plan, now_ms: int) -> TimingError:
+def _never_fires_error(plan: Plan, now_ms: int) -> TimingError:
     if plan.end_ms and plan.end_ms <= now_ms:
         return TimingError("end_at has passed, so the schedule would never fire", "/end_at")
     if all(trigger.at_ms and trigger.at_ms[-1] <= now_ms for trigger in plan.triggers):

@@ -85,11 +85,13 @@ def within(plan: Plan, tz: Zone, hits: Hits) -> Hits:
     if not plan.windows:
         return hits
     if plan.outside == "skip":
-        return lambda after_ms: _dropping(plan.windows, tz, hits(after_ms))
-    return lambda after_ms: _deferring(plan.windows, tz, hits, after_ms)
+        return lambda after_ms: _drop_outside_windows(plan.windows, tz, hits(after_ms))
+    return lambda after_ms: _defer_outside_windows(plan.windows, tz, hits, after_ms)
 
 
-def _dropping(windows: tuple[Window, ...], tz: Zone, hits: Iterator[Hit]) -> Iterator[Hit]:
+def _drop_outside_windows(
+    windows: tuple[Window, ...], tz: Zone, hits: Iterator[Hit]
+) -> Iterator[Hit]:
     for hit in hits:
         local_s = tz.local_s(hit.at_ms // 1000)
         if hit.reason or is_open(windows, local_s):
@@ -99,7 +101,9 @@ def _dropping(windows: tuple[Window, ...], tz: Zone, hits: Iterator[Hit]) -> Ite
             yield Hit(hit.at_ms, (), "window", text)
 
 
-def _deferring(windows: tuple[Window, ...], tz: Zone, hits: Hits, after_ms: int) -> Iterator[Hit]:
+def _defer_outside_windows(
+    windows: tuple[Window, ...], tz: Zone, hits: Hits, after_ms: int
+) -> Iterator[Hit]:
     """Yield hits, deferring those outside the windows to the next opening.
 
     The walk starts at the last closing, because hits since then still wait. All hits that wait for
@@ -110,7 +114,7 @@ def _deferring(windows: tuple[Window, ...], tz: Zone, hits: Hits, after_ms: int)
         from_ms = min(from_ms, closed_since_s(windows, tz, after_ms // 1000) * 1000 - 1)
     while True:
         for hit in hits(from_ms):
-            at_ms, note = _opening(windows, tz, hit)
+            at_ms, note = _next_opening(windows, tz, hit)
             if at_ms is None:
                 continue
             if note is None:
@@ -125,7 +129,9 @@ def _deferring(windows: tuple[Window, ...], tz: Zone, hits: Hits, after_ms: int)
             return
 
 
-def _opening(windows: tuple[Window, ...], tz: Zone, hit: Hit) -> tuple[int | None, Note | None]:
+def _next_opening(
+    windows: tuple[Window, ...], tz: Zone, hit: Hit
+) -> tuple[int | None, Note | None]:
     """Return when a hit runs (None: never), with a note if it is deferred."""
     local_s = tz.local_s(hit.at_ms // 1000)
     if hit.reason or is_open(windows, local_s):

@@ -54,7 +54,7 @@ def observed(plan: Plan, tz: Zone, holidays: frozenset[int], hits: Hits) -> Hits
         return hits
     if plan.on_holiday == "skip":
         return lambda after_ms: _skipping(tz, holidays, hits(after_ms))
-    return lambda after_ms: _moving(plan.on_holiday, tz, holidays, hits, after_ms)
+    return lambda after_ms: _move_off_holidays(plan.on_holiday, tz, holidays, hits, after_ms)
 
 
 def group_of(day: int, holidays: frozenset[int], on_holiday: str) -> Group:
@@ -86,7 +86,7 @@ def _skipping(tz: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> Iterat
             yield _on_holiday(hit, local_s, "skipped")
 
 
-def _moving(
+def _move_off_holidays(
     on_holiday: str, tz: Zone, holidays: frozenset[int], hits: Hits, after_ms: int
 ) -> Iterator[Hit]:
     day = tz.local_s(after_ms // 1000) // DAY_S

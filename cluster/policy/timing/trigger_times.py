@@ -74,11 +74,11 @@ def _source(trigger: Trigger, plan: Plan, tz: Zone, schedule_id: str) -> Hits:
         rule = Rule(plan.gap, plan.repeat) if plan.dst_explicit else Rule(real_time=real_time)
         return lambda after_ms: cron_hits(expression, tz, rule, after_ms)
     if trigger.every_ms:
-        return lambda after_ms: _every(trigger.anchor_ms, trigger.every_ms, after_ms)
+        return lambda after_ms: _interval_hits(trigger.anchor_ms, trigger.every_ms, after_ms)
     return lambda after_ms: _at(trigger.at_ms, after_ms)
 
 
-def _every(anchor_ms: int, every_ms: int, after_ms: int) -> Iterator[Hit]:
+def _interval_hits(anchor_ms: int, every_ms: int, after_ms: int) -> Iterator[Hit]:
     at_ms = next_every_ms(anchor_ms, every_ms, after_ms)
     while True:
         yield Hit(at_ms)
@@ -174,7 +174,7 @@ def _gap(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[
         if rule.gap == "shift":
             yield Hit(at_s * 1000, (_missing(local_s, at_s + stretch.offset_s),))
         else:
-            yield Hit(at_s * 1000, (), "gap", f"{_nowhere(local_s)}: skipped")
+            yield Hit(at_s * 1000, (), "gap", f"{_nonexistent_time_message(local_s)}: skipped")
         local_s = steps.next_s(local_s)
 
 
@@ -188,8 +188,8 @@ def _repeated(local_s: int, second: bool) -> Note:
 
 def _missing(local_s: int, runs_s: int) -> Note:
     day = "" if day_text(local_s) == day_text(runs_s) else f" on {day_text(runs_s)}"
-    return Note("gap", f"{_nowhere(local_s)}, runs at {clock_text(runs_s)}{day}")
+    return Note("gap", f"{_nonexistent_time_message(local_s)}, runs at {clock_text(runs_s)}{day}")
 
 
-def _nowhere(local_s: int) -> str:
+def _nonexistent_time_message(local_s: int) -> str:
     return f"{clock_text(local_s)} does not exist on {day_text(local_s)}"

@@ -72,7 +72,7 @@ class Change(NamedTuple):
     def __bool__(self) -> bool:
         return bool(self.tzdata or self.cron or self.calendars)
 
-    def concerns(self, plan: Plan) -> bool:
+    def affects(self, plan: Plan) -> bool:
         """Return whether this change may move the plan's occurrences."""
         sources = (*plan.triggers, *plan.unless)
         return (

@@ -26,7 +26,7 @@ class NotPlainError(AnswerLostError):
     """The response needs a full HTTP client, so the next requests must use aiohttp."""
 
 
-class FastConnection(asyncio.Protocol):
+class FastClientConnection(asyncio.Protocol):
     """One connection, with one request at a time."""
 
     def __init__(self) -> None:
@@ -132,8 +132,8 @@ class FastConnectionPool:
         self._node = ""  # The node that last accepted a submission through aiohttp.
         self._tls: ssl.SSLContext | None = None
         self._avoided: dict[str, float] = {}  # Node -> end of the time to avoid it.
-        self._idle: list[FastConnection] = []  # the one used last at the end
-        self._asking: set[FastConnection] = set()
+        self._idle: list[FastClientConnection] = []  # the one used last at the end
+        self._asking: set[FastClientConnection] = set()
         self._timer: asyncio.TimerHandle | None = None  # The timer that closes idle connections.
 
     def answered(self, node: str, headers: Mapping[str, str]) -> None:
@@ -160,7 +160,7 @@ class FastConnectionPool:
         if node != self._node or is_crowded or len(body or b"") > BODY_BYTES_MAX:
             return None
         request = origin_of(node).request(method, target, head, self._credentials.key(), body)
-        connection = self._take_idle() or FastConnection()
+        connection = self._take_idle() or FastClientConnection()
         self._asking.add(connection)
         try:
             if not connection.is_open and not await self._open(connection, node):
@@ -177,14 +177,14 @@ class FastConnectionPool:
         self._keep(connection, node)
         return answer
 
-    def _take_idle(self) -> FastConnection | None:
+    def _take_idle(self) -> FastClientConnection | None:
         while self._idle:
             connection = self._idle.pop()
             if connection.is_open:
                 return connection
         return None
 
-    def _keep(self, connection: FastConnection, node: str) -> None:
+    def _keep(self, connection: FastClientConnection, node: str) -> None:
         if node != self._node:
             connection.close()
             return
@@ -194,7 +194,7 @@ class FastConnectionPool:
         if self._timer is None:
             self._timer = loop.call_later(IDLE_SECONDS, self._close_idle)
 
-    async def _open(self, connection: FastConnection, node: str) -> bool:
+    async def _open(self, connection: FastClientConnection, node: str) -> bool:
         loop = asyncio.get_running_loop()
         origin = origin_of(node)
         if origin.is_tls and self._tls is None:  # Reading the certificates would stall the loop.

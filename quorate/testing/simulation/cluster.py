@@ -217,7 +217,7 @@ class AppCluster(Cluster[LazyStorage]):
         place = next(place for place, each in self.workers.items() if each is worker)
         del self.workers[place]
         running = worker._runner.running.values() if worker._runner is not None else ()
-        jobs = ", ".join(f"{run.kind.name} {run.key[0]}" for run in running)
+        jobs = ", ".join(f"{run.definition.name} {run.key[0]}" for run in running)
         self.trace(f"{worker.process.name} is killed" + (f" while it runs {jobs}" if jobs else ""))
         self.ledger.record_fault()
         worker.process.kill()

@@ -122,7 +122,7 @@ class LedgerStorage(Storage):
     async def start(self) -> None:
         self.node.registry._verdicts._rng.seed(self.ledger.rng.random())
         await self.consensus.start()
-        self.node.archivist.settle()
+        self.node.history_recorder.settle()
         await self.node.serving.start()
 
     def crash(self) -> None:

@@ -47,10 +47,10 @@ class SimulatedRunner(Runner):
         super().__init__(*parts)
         self._variables.run(SEES_SKIPPED_TIME.set, True)
 
-    def _queue_up(self, *parts: Any, **more: Any) -> None:
+    def _enqueue(self, *parts: Any, **more: Any) -> None:
         token = SEES_SKIPPED_TIME.set(True)
         try:
-            super()._queue_up(*parts, **more)
+            super()._enqueue(*parts, **more)
         finally:
             SEES_SKIPPED_TIME.reset(token)
 

@@ -133,7 +133,7 @@ async def test_jobs_that_want_something_of_their_worker_keep_to_one_as_well() ->
         sets = [KeySet((JobKey("customer", name),), wants) for name in names]
         group = JobGroup(JobSpec("work"), [b"null"] * len(names))
         keyed = KeyJobs(sets, list(range(1, len(sets) + 1)))
-        result = await rig.submissions.submit_alone(SubmitJobs([group]), keyed)
+        result = await rig.submissions.submit_command(SubmitJobs([group]), keyed)
         await asyncio.sleep(0.1)
         for place, name in enumerate(names):
             keys[name].add(places(sinks)[result.first + place])  # type: ignore[union-attr]

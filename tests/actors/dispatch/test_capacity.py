@@ -34,7 +34,7 @@ def able(capacity: Capacity, worker_id: int, spec: WorkerSpec, credit: int) -> S
 
 
 def pick(capacity: Capacity, queue: str, name: str) -> Session | None:
-    takers = capacity.takers(queue, name, 1, 10, 10)
+    takers = capacity.choose_recipients(queue, name, 1, 10, 10)
     return takers[0].session if takers else None
 
 
@@ -77,7 +77,7 @@ def test_new_jobs_are_shared_by_those_who_can_take_them_each_once() -> None:
     some = able(capacity, 3, offer("work"), 5)
 
     def shares(count: int, jobs_max: int = 100, takers_max: int = 100) -> list[tuple[int, int]]:
-        takers = capacity.takers("default", "work", count, jobs_max, takers_max)
+        takers = capacity.choose_recipients("default", "work", count, jobs_max, takers_max)
         return [(taker.session.worker_id, taker.share) for taker in takers]
 
     assert shares(1) == [(2, 1)]

@@ -29,7 +29,7 @@ async def submit(rig: Rig, customers: list[str], cost: int = 1, priority: int = 
     sets = [KeySet((JobKey("customer", name, cost),)) for name in sorted({*customers} - {""})]
     places = [sets.index(KeySet((JobKey("customer", c, cost),))) + 1 if c else 0 for c in customers]
     group = JobGroup(JobSpec("work", priority=priority), [b"null"] * len(customers))
-    result = await rig.submissions.submit_alone(SubmitJobs([group]), KeyJobs(sets, places))
+    result = await rig.submissions.submit_command(SubmitJobs([group]), KeyJobs(sets, places))
     return list(range(result.first, result.first + result.count))  # type: ignore[union-attr]
 
 

@@ -30,7 +30,7 @@ async def test_ten_minutes_of_outage(kind: str) -> None:
     worker_id, sink = await rig.worker(SLOTS, replace(SPEC, queues=("*",)))
     group = JobGroup(JobSpec("work", max_retries=1), [b"null"] * JOBS)
     keyed = KeyJobs([KeySet((JobKey("api", "x"),))], [1] * JOBS)
-    await rig.submissions.submit_alone(SubmitJobs([group]), keyed)
+    await rig.submissions.submit_command(SubmitJobs([group]), keyed)
     seen, down_until_s = 0, asyncio.get_running_loop().time() + OUTAGE_S
     calls: list[float] = []  # while it is down
     while rig.raft.state.totals.completed < JOBS:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 
-from cluster.actors.dispatch.immediate_dispatch import TAKERS_MAX
+from cluster.actors.dispatch.immediate_dispatch import RECIPIENTS_MAX
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.backup.restore import detach
@@ -51,7 +51,7 @@ async def free_worker(rig: Rig, credit: int, spec: WorkerSpec = SPEC) -> tuple[i
 
 
 def submit(rig: Rig, *groups: JobGroup) -> asyncio.Future[Result]:
-    return rig.submissions.submit_alone(SubmitJobs(list(groups)))
+    return rig.submissions.submit_command(SubmitJobs(list(groups)))
 
 
 def assigned_anew(rig: Rig) -> list[tuple[int, int]]:
@@ -110,7 +110,7 @@ async def test_jobs_in_turn_become_few_assignments() -> None:
     rig = await leading()
     _, sink = await free_worker(rig, 900, WorkerSpec("w", 900, ("default",), ("a", "b")))
     await submit(rig, *[work(name="ab"[n % 2]) for n in range(900)])
-    assert len(assigned_anew(rig)) == TAKERS_MAX
+    assert len(assigned_anew(rig)) == RECIPIENTS_MAX
     await asyncio.sleep(0.1)
     assert sorted(sink.ids()) == list(range(1, 901))
 
@@ -218,8 +218,8 @@ async def test_a_repeated_request_gives_the_credit_back() -> None:
     rig = await leading()
     worker_id, sink = await free_worker(rig, 4)
     command = SubmitJobs([work()], "once", 1, 60_000)
-    assert await rig.submissions.submit_alone(command) == Submitted(1, 1)
-    assert await rig.submissions.submit_alone(command) == Submitted(1, 1, replayed=True)
+    assert await rig.submissions.submit_command(command) == Submitted(1, 1)
+    assert await rig.submissions.submit_command(command) == Submitted(1, 1, replayed=True)
     await asyncio.sleep(0.1)
     assert (sink.ids(), rig.credit(worker_id)) == ([1], 3)
 

@@ -27,7 +27,7 @@ async def submit(
 ) -> list[int]:
     group = JobGroup(JobSpec("work", priority=priority, timeout_ms=timeout_ms), [b"null"] * count)
     keyed = KeyJobs([KeySet((), wants)], [1] * count)
-    result = await rig.submissions.submit_alone(SubmitJobs([group]), keyed)
+    result = await rig.submissions.submit_command(SubmitJobs([group]), keyed)
     return list(range(result.first, result.first + result.count))  # type: ignore[union-attr]
 
 

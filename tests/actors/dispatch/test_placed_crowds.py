@@ -31,7 +31,7 @@ def host(number: int, gpus: int = 2) -> WorkerSpec:
 async def submit(rig: Rig, wishes: list[Wants], queue: str = "default") -> list[int]:
     group = JobGroup(JobSpec("work", queue), [b"null"] * len(wishes))
     keys = KeyJobs([KeySet((), wants) for wants in wishes], [*range(1, len(wishes) + 1)])
-    result = await rig.submissions.submit_alone(SubmitJobs([group]), keys)
+    result = await rig.submissions.submit_command(SubmitJobs([group]), keys)
     return list(range(result.first, result.first + result.count))  # type: ignore[union-attr]
 
 
@@ -56,7 +56,7 @@ def missed(rig: Rig, *queues: str) -> list[tuple[int, int]]:
             if row is None or session.pool is None or session.credit <= 0:
                 continue
             labels = row.spec.labels
-            if meets_requirements(labels, wants) and tables.job_keys.reservations.room(
+            if meets_requirements(labels, wants) and tables.job_keys.reservations.jobs_that_fit(
                 row.id, labels, wants
             ):
                 found.append((job.id, row.id))
@@ -108,7 +108,7 @@ class Story:
     async def close(self) -> None:
         """To new jobs, as one that is kept for somebody; another one opens again."""
         session = self.rng.choice([*self.rig.registry.sessions.values()])
-        session.is_kept = not session.is_kept
+        session.is_reserved = not session.is_reserved
         self.rig.registry.follow_offer(session)
         self.rig.registry.wake()
 

@@ -45,7 +45,7 @@ async def submit(
     deadline_ms = more.pop("deadline_ms", 0)
     group = JobGroup(JobSpec(name, **more), [b"null"] * count, deadline_ms=deadline_ms)  # type: ignore[arg-type]
     keyed = KeyJobs([KeySet((), wants)], [1] * count) if wants is not None else None
-    result = await rig.submissions.submit_alone(SubmitJobs([group]), keyed)
+    result = await rig.submissions.submit_command(SubmitJobs([group]), keyed)
     await asyncio.sleep(0.1)
     assert isinstance(result, Submitted)
     return result.first

@@ -69,7 +69,7 @@ class Host:
         for _ in range(int(PATIENCE_S)):
             if not process.is_up:
                 return
-            self.rig.registry.seen(process.worker_id)
+            self.rig.registry.note_alive(process.worker_id)
             await asyncio.sleep(1)
 
     def die(self) -> None:
@@ -286,7 +286,7 @@ def test_no_pass_looks_at_all_that_a_worker_has_left(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(poison_job_quarantine, "SCANNED_AT_ONCE", 2)
     monkeypatch.setattr(poison_job_quarantine, "is_suspect", is_suspect)
     found = poison_job_quarantine.Quarantine(Mock(), Mock(), Mock(), Mock())
-    found.see([Mock(spec=Job, id=n, extra=object()) for n in range(5)])
+    found.note_lost_jobs([Mock(spec=Job, id=n, extra=object()) for n in range(5)])
     for seen in (2, 4, 5, 5):
         found.share_out()
         assert looked == list(range(seen))

@@ -27,7 +27,7 @@ def of(release: str) -> WorkerSpec:
 async def submit(rig: Rig, count: int, release: str) -> list[int]:
     keyed = KeyJobs([KeySet((), with_release(None, release))], [1] * count)
     group = JobGroup(JobSpec("work", timeout_ms=90_000_000), [b"null"] * count)
-    result = await rig.submissions.submit_alone(SubmitJobs([group]), keyed)
+    result = await rig.submissions.submit_command(SubmitJobs([group]), keyed)
     return [*range(cast(Submitted, result).first, cast(Submitted, result).first + count)]
 
 

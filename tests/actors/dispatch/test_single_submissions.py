@@ -23,7 +23,7 @@ from cluster.machine.shared_value_types import WorkerSpec
 
 
 def single(rig: Rig, key: str, name: str = "work", fingerprint: int = 0) -> asyncio.Future[Result]:
-    return rig.submissions.submit_alone(SubmitJobs([work(name=name)], key, fingerprint, 60_000))
+    return rig.submissions.submit_command(SubmitJobs([work(name=name)], key, fingerprint, 60_000))
 
 
 def last_entry(rig: Rig) -> list[type]:
@@ -37,7 +37,7 @@ async def test_single_jobs_share_one_assignment() -> None:
     results = await asyncio.gather(*(single(rig, f"k{number}") for number in range(3)))
     assert results == [Submitted(1, 1), Submitted(2, 1), Submitted(3, 1)]
     assert last_entry(rig) == [SubmitJobs, SubmitJobs, SubmitJobs, AssignSubmitted]
-    assert (sink.ids(), rig.credit(worker_id), rig.immediate.under_way) == ([1, 2, 3], 7, 0)
+    assert (sink.ids(), rig.credit(worker_id), rig.immediate.in_flight) == ([1, 2, 3], 7, 0)
 
 
 @virtual

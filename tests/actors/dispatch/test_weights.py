@@ -26,7 +26,7 @@ async def test_a_queue_gets_as_much_as_it_weighs(is_keyed: bool) -> None:
     for queue in ("free", "paid"):
         group = SubmitJobs([JobGroup(JobSpec("work", queue), [b"null"] * 400)])
         keyed = KeyJobs([KeySet((JobKey("a", "b"),))], [1] * 400) if is_keyed else None
-        await rig.submissions.submit_alone(group, keyed)
+        await rig.submissions.submit_command(group, keyed)
     ends: list[tuple[float, int, int]] = []
     seen, ran_s = 0, Counter[str]()
     for _ in range(400):

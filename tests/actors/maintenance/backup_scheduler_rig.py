@@ -85,7 +85,7 @@ class FakeHistory:
     def __init__(self, *lacks: tuple[int, int]) -> None:
         self.lacks = lacks
 
-    def lacking(self, index: int) -> tuple[tuple[int, int], ...]:
+    def missing_ranges(self, index: int) -> tuple[tuple[int, int], ...]:
         return self.lacks
 
     async def list(self, **which: Any) -> list[Any]:

@@ -36,7 +36,7 @@ async def test_the_first_life_marks_the_shelf_and_keeps_all(tmp_path: Path) -> N
     rig = await lived(tmp_path)
     assert rig.mark() == FolderOwner(1, ("a", "b", "c"))
     assert rig.kept() == list(range(2, 52))
-    assert [full.index for full in rig.backup_folder.fulls()] == [1]
+    assert [full.index for full in rig.backup_folder.full_backups()] == [1]
     assert rig.raft.reads == 0, "nothing was in doubt"
 
 
@@ -139,7 +139,7 @@ async def test_once_the_old_shelf_is_moved_away_a_new_one_begins(tmp_path: Path)
     assert new.refused == 0
     assert new.mark().folders == ("x", "y", "z")
     assert new.kept() == [6, 7]
-    assert [full.index for full in new.backup_folder.fulls()] == [7]
+    assert [full.index for full in new.backup_folder.full_backups()] == [7]
 
 
 async def test_a_shelf_that_is_moved_away_under_a_living_keeper_begins_anew(tmp_path: Path) -> None:
@@ -229,7 +229,7 @@ async def test_a_slow_store_does_not_hold_up_the_kept_log(
             await rig.turn()
         assert rig.backup_scheduler._is_sending()
         assert rig.kept() == list(range(2, 10))
-        assert len(rig.backup_folder.fulls()) == 1, "nor for ever the first whole backup"
+        assert len(rig.backup_folder.full_backups()) == 1, "nor for ever the first whole backup"
     finally:
         goes_on.set()
     assert rig.backup_scheduler._sending is not None
@@ -295,7 +295,7 @@ async def test_a_store_that_is_down_is_counted_told_and_tried_again(
 
 async def test_what_is_written_is_a_backup(tmp_path: Path) -> None:
     rig = await lived(tmp_path)
-    (full,) = rig.backup_folder.fulls()
+    (full,) = rig.backup_folder.full_backups()
     with open_bundle(full.path) as bundle:
         bundle.check()
         assert bundle.manifest.index == full.index

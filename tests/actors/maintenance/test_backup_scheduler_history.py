@@ -30,12 +30,12 @@ def leading(root: Path, applied: int, *lacks: tuple[int, int], store: str = "") 
 
 
 def indexes(rig: Rig) -> list[int]:
-    return [full.index for full in rig.backup_folder.fulls()]
+    return [full.index for full in rig.backup_folder.full_backups()]
 
 
 def grow_old(rig: Rig, hours: float) -> None:
     """The newest backup was written so long ago."""
-    full = rig.backup_folder.fulls()[-1]
+    full = rig.backup_folder.full_backups()[-1]
     created_ms = rig.backup_scheduler._clock.now_ms() - round(hours * HOUR_MS)
     full.path.rename(rig.backup_folder.path_for(full.index, created_ms))
 
@@ -55,7 +55,7 @@ async def test_a_leader_that_lacks_history_leaves_the_better_backup_the_newest(
     assert main(["verify", str(lacking.backup_folder.folder)]) == 0
     told = capsys.readouterr().err
     assert "lacks finished jobs of log entries 1 to 10" in told
-    assert f"{lacking.backup_folder.fulls()[0].path} has more finished jobs" in told
+    assert f"{lacking.backup_folder.full_backups()[0].path} has more finished jobs" in told
     lacking.raft.apply(10)
     grow_old(lacking, 2.5)
     await lacking.turn()

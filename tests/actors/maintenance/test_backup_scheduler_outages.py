@@ -38,12 +38,12 @@ async def test_a_gap_in_the_kept_log_is_closed_by_a_whole_backup(
     (tmp_path / "shelf").unlink()
     (tmp_path / "away").rename(tmp_path / "shelf")
     await rig.turn()
-    assert len(rig.backup_folder.fulls()) == 1
+    assert len(rig.backup_folder.full_backups()) == 1
     rig.raft.is_leader = True
     for _ in range(3):
         rig.raft.apply(1)
         await rig.turn()
-    assert [full.index for full in rig.backup_folder.fulls()] == [1, 14], "one is enough"
+    assert [full.index for full in rig.backup_folder.full_backups()] == [1, 14], "one is enough"
     assert rig.kept() == [2, 3, 4, *range(10, 17)]
 
 
@@ -61,7 +61,7 @@ async def test_a_backup_from_the_future_stops_no_others(tmp_path: Path) -> None:
     rig.raft.apply(1)
     for _ in range(3):
         await rig.turn()
-    assert [full.index for full in rig.backup_folder.fulls()] == [31]
+    assert [full.index for full in rig.backup_folder.full_backups()] == [31]
     assert rig.backup_scheduler.counts["backups_written"] == 2
     assert 0 <= rig.backup_scheduler.gauges()["keeper_newest_backup_age_seconds"] < 10**6
 
@@ -148,7 +148,7 @@ async def test_a_rotten_snapshot_is_no_backup_and_drives_none_out(
 
     monkeypatch.setattr(rig.raft.consensus, "snapshot_now", nothing_new)
     await rig.turn()
-    assert [full.index for full in rig.backup_folder.fulls()] == [1]
+    assert [full.index for full in rig.backup_folder.full_backups()] == [1]
     assert rig.backup_scheduler.counts["backups_failed"] == 1
     assert "is damaged" in caplog.text
 

@@ -25,7 +25,7 @@ async def test_entries_that_a_snapshot_has_outrun_are_a_gap_that_a_whole_backup_
         now.raft.apply(1)
         await now.turn()
     assert now.kept() == [2, 3, 4, 10, 11, 12]
-    assert [full.index for full in now.backup_folder.fulls()] == [1, 10], "one is enough"
+    assert [full.index for full in now.backup_folder.full_backups()] == [1, 10], "one is enough"
 
 
 async def test_entries_that_are_none_of_the_state_are_no_gap(
@@ -39,4 +39,4 @@ async def test_entries_that_are_none_of_the_state_are_no_gap(
     now.raft.is_leader = True
     now.raft.apply(1)
     await now.turn()
-    assert [full.index for full in now.backup_folder.fulls()] == [1]
+    assert [full.index for full in now.backup_folder.full_backups()] == [1]

@@ -201,9 +201,11 @@ async def test_what_an_older_member_cannot_read_is_not_proposed() -> None:
     worker_id, sink = await rig.worker(4)
     group = c.JobGroup(JobSpec("work"), [b"1"])
     await asyncio.sleep(CHECK_INTERVAL_S)
-    assert rig.immediate.parts([group]) == []
+    assert rig.immediate.assign_groups([group]) == []
     await rig.proposer.propose(c.RaiseLevel(HIGHEST_LEVEL))
-    assert [command for command, _ in rig.immediate.parts([group])] == [c.AssignNew(worker_id, 1)]
+    assert [command for command, _ in rig.immediate.assign_groups([group])] == [
+        c.AssignNew(worker_id, 1)
+    ]
     assert not sink.jobs
 
 

@@ -8,7 +8,7 @@ import pytest
 from actor_rig import Rig, virtual
 
 from cluster.actors.proposals import submission_merging as submissions_module
-from cluster.actors.proposals.submission_merging import Submissions, may_gather
+from cluster.actors.proposals.submission_merging import Submissions, is_mergeable
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import Role
 from cluster.machine.command_results import Submitted
@@ -66,7 +66,7 @@ async def test_those_that_wait_share_a_command_and_get_their_own_ids() -> None:
 
 @virtual
 async def test_a_command_takes_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(submissions_module, "GATHERED_JOBS_MAX", 3)
+    monkeypatch.setattr(submissions_module, "MERGED_JOBS_MAX", 3)
     rig, submissions = await busy()
     futures = [submissions.submit(one()) for _ in range(7)]
     assert rig.proposer.queued == 3
@@ -77,7 +77,7 @@ async def test_a_command_takes_only_so_many(monkeypatch: pytest.MonkeyPatch) -> 
 
 @virtual
 async def test_too_much_that_waits_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(submissions_module, "GATHERED_BYTES_MAX", 10)
+    monkeypatch.setattr(submissions_module, "MERGED_BYTES_MAX", 10)
     monkeypatch.setattr(submissions_module, "WAITING_BYTES_MAX", 20)
     rig, submissions = await busy()
     for _ in range(2):
@@ -136,6 +136,6 @@ async def test_all_hear_that_the_outcome_is_unknown() -> None:
 
 
 def test_unique_keys_and_large_groups_stay_alone() -> None:
-    assert may_gather(one())
-    assert not may_gather(JobGroup(WORK, [b""], unique_keys=["k"]))
-    assert not may_gather(JobGroup(WORK, [b""] * 21))
+    assert is_mergeable(one())
+    assert not is_mergeable(JobGroup(WORK, [b""], unique_keys=["k"]))
+    assert not is_mergeable(JobGroup(WORK, [b""] * 21))

@@ -123,7 +123,7 @@ class Rig:
 async def test_the_others_are_asked_at_once_and_then_every_ten_seconds() -> None:
     rig = Rig()
     await rig.start()
-    assert rig.watch.standing == "majority"
+    assert rig.watch.clock_status == "majority"
     assert sorted(rig.others.asked) == ["b", "c"]
     await asyncio.sleep(60)
     assert 10 <= len(rig.others.asked) <= 16
@@ -155,7 +155,7 @@ async def test_a_jump_is_refused_told_once_and_the_others_are_asked_at_once(
     assert rig.off_ms() == 0
     assert rig.watch.gauges()["clock_refused"] == 1
     assert rig.watch.gauges()["clock_jump_seconds"] == HOUR_S
-    assert rig.watch.standing == "refused"
+    assert rig.watch.clock_status == "refused"
     [warning] = rig.watch.warnings()
     assert "+3600.0 s off and is being ignored" in warning
     errors = [r.getMessage() for r in caplog.records if r.levelno == logging.ERROR]
@@ -177,7 +177,7 @@ async def test_a_jump_to_where_the_others_have_been_for_long_is_followed_within_
     rig.machine.jump(HOUR_MS)  # a virtual machine that was resumed, say
     assert rig.off_ms() == 0
     await asyncio.sleep(3)
-    assert (rig.off_ms(), rig.watch.standing) == (HOUR_MS, "majority")
+    assert (rig.off_ms(), rig.watch.clock_status) == (HOUR_MS, "majority")
     await rig.stop()
 
 
@@ -197,13 +197,13 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
     await asyncio.sleep(WAIT_MS / 1000)
     all_jump(rig, 72 * HOUR_MS, Trust.JUMPED)
     await asyncio.sleep(WAIT_MS / 1000 - 5)
-    assert (rig.off_ms(), rig.watch.standing) == (0, "refused")
+    assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
     rig.others.trust = {"b": Trust.STEADY, "c": Trust.STEADY}  # as they say after so long
     await asyncio.sleep(10)
-    assert (rig.off_ms(), rig.watch.standing) == (72 * HOUR_MS, "majority")
+    assert (rig.off_ms(), rig.watch.clock_status) == (72 * HOUR_MS, "majority")
     all_jump(rig, 0, Trust.STEADY)  # each of them had been there for long
     await asyncio.sleep(3)
-    assert (rig.off_ms(), rig.watch.standing) == (0, "majority")
+    assert (rig.off_ms(), rig.watch.clock_status) == (0, "majority")
     assert rig.watch.is_beyond_doubt()
     await rig.stop()
 
@@ -213,12 +213,12 @@ async def test_nodes_of_one_host_have_one_clock_between_them() -> None:
     rig = Rig()
     rig.others.hosts = {"b": "here", "c": "here"}
     await rig.start()
-    assert rig.watch.standing == "alone"
+    assert rig.watch.clock_status == "alone"
     all_jump(rig, HOUR_MS, Trust.JUMPED)
     await asyncio.sleep(WAIT_MS / 1000 - 5)
-    assert (rig.off_ms(), rig.watch.standing) == (0, "refused")
+    assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
     await asyncio.sleep(10)
-    assert (rig.off_ms(), rig.watch.standing) == (HOUR_MS, "alone")
+    assert (rig.off_ms(), rig.watch.clock_status) == (HOUR_MS, "alone")
     await rig.stop()
 
 
@@ -242,10 +242,10 @@ async def test_who_was_wrong_by_as_much_and_died_does_not_vouch_for_a_jump() -> 
     await asyncio.sleep(2)
     rig.machine.jump(HOUR_MS)
     await asyncio.sleep(5)
-    assert (rig.off_ms(), rig.watch.standing) == (0, "refused")
+    assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
     rig.others.offs_ms["c"] = HOUR_MS  # now two of three have it, and say so
     await asyncio.sleep(5)
-    assert (rig.off_ms(), rig.watch.standing) == (HOUR_MS, "majority")
+    assert (rig.off_ms(), rig.watch.clock_status) == (HOUR_MS, "majority")
     await rig.stop()
 
 
@@ -258,7 +258,7 @@ async def test_an_operators_word_holds_against_the_others() -> None:
     assert rig.watch.accept()
     await asyncio.sleep(30)
     assert rig.off_ms() == HOUR_MS
-    assert rig.watch.standing == "accepted"
+    assert rig.watch.clock_status == "accepted"
     assert "differs from the clocks of the majority" in rig.watch.warnings()[0]
     await rig.stop()
 
@@ -292,7 +292,7 @@ async def test_a_leader_that_was_wrong_from_the_start_stamps_the_majoritys_time(
     assert await rig.leads_after_s() < 0.2
     true_ms = rig.machine.now_ms() - HOUR_MS
     assert true_ms - 1_000 < rig.raft.state.now_ms <= true_ms
-    assert rig.watch.standing == "refused"
+    assert rig.watch.clock_status == "refused"
     await rig.stop()
 
 
@@ -316,7 +316,7 @@ async def test_a_cluster_of_one_has_nobody_to_wait_for() -> None:
     rig.log.alone = True
     rig.group.start()
     assert await rig.leads_after_s() < 0.005
-    assert rig.watch.standing == "alone"
+    assert rig.watch.clock_status == "alone"
     rig.machine.jump(HOUR_MS)
     await asyncio.sleep(60)
     assert rig.off_ms() == 0

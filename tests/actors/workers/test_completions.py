@@ -67,7 +67,7 @@ async def test_those_that_wait_share_a_command_and_each_is_told_its_own() -> Non
 
 @virtual
 async def test_a_command_does_not_grow_without_bound(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completions_module, "GATHERED_JOBS_MAX", 2)
+    monkeypatch.setattr(completions_module, "MERGED_JOBS_MAX", 2)
     rig = await busy(3)
     tasks = [complete(rig, n, n) for n in (1, 2, 3)]
     await asyncio.sleep(0)
@@ -81,7 +81,7 @@ async def test_a_command_does_not_grow_without_bound(monkeypatch: pytest.MonkeyP
 
 @virtual
 async def test_outputs_that_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(completions_module, "GATHERED_BYTES_MAX", 10)
+    monkeypatch.setattr(completions_module, "MERGED_BYTES_MAX", 10)
     monkeypatch.setattr(completions_module, "WAITING_BYTES_MAX", 15)
     rig = await busy(3)
     taken = [complete(rig, n, n, text="12345") for n in (1, 2)]
@@ -164,10 +164,10 @@ async def test_one_result_that_cannot_be_booked_is_said_to_be_so() -> None:
     report = Report(1, [1], [1], None, None, Teller())
     report.deliver_result(Rejected.INTERNAL)
     rig.log.refusing = True
-    rig.registry.completions.one_by_one([report])
+    rig.registry.completions.propose_separately([report])
     await asyncio.sleep(0.01)
     rig.log.become(Role.FOLLOWER)
-    rig.registry.completions.one_by_one([report])
+    rig.registry.completions.propose_separately([report])
     assert [type(error) for error in told] == [Overloaded, NotLeader, NotLeader]
 
 

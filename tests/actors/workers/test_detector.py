@@ -57,7 +57,7 @@ async def test_any_sign_of_life_counts() -> None:
     worker_id, _ = await rig.worker(1)
     for _ in range(10):
         await asyncio.sleep(TTL_MS / 2000)
-        rig.registry.seen(worker_id)
+        rig.registry.note_alive(worker_id)
     assert is_registered(rig, worker_id)
 
 
@@ -129,7 +129,7 @@ async def test_a_blocked_worker_gets_jobs_again_although_the_leader_stalled_mean
     rig.detector._round_ms -= 2 * TTL_MS  # The next round finds that the leader has stalled.
     await asyncio.sleep(0.3)
     await rig.submit()
-    rig.registry.seen(worker_id)
+    rig.registry.note_alive(worker_id)
     await asyncio.sleep(0.1)
     assert len(sink.jobs) == 1
 
@@ -261,7 +261,7 @@ async def test_a_worker_that_is_spoken_for_lives_and_is_shown_as_blocked() -> No
     assert rig.registry.gauges() == {"workers_blocked": 1, "jobs_overrunning": 0}
     assert "heard" in sink.kinds()
     await asyncio.sleep(0.1)
-    rig.registry.seen(worker_id)
+    rig.registry.note_alive(worker_id)
     assert rig.registry.blocked_seconds(worker_id) is None
     assert not rig.registry.blocked(worker_id + 1, 1.0)
 
@@ -359,7 +359,7 @@ async def test_a_worker_that_registers_while_its_attempt_is_ended_is_told_too() 
 async def keep_alive(rig: Rig, worker_id: int, seconds: float) -> None:
     for _ in range(round(seconds * 10)):
         await asyncio.sleep(0.1)
-        rig.registry.seen(worker_id)
+        rig.registry.note_alive(worker_id)
 
 
 @virtual
@@ -413,7 +413,7 @@ async def test_a_round_looks_only_at_those_whose_time_is_up() -> None:
     for _ in range(30):  # nine seconds: every worker's time is up three times
         await asyncio.sleep(0.3)
         for worker_id in workers:
-            rig.registry.seen(worker_id)
+            rig.registry.note_alive(worker_id)
     assert {looked_at.count(worker_id) for worker_id in workers} <= {3, 4, 5}
     assert all(is_registered(rig, worker_id) for worker_id in workers)
 

@@ -71,7 +71,7 @@ async def test_a_worker_whose_interpreter_is_blocked_gets_nothing_until_it_speak
     assert rig.registry.blocked(worker_id, 3.0)
     assert await shares(rig, [sink, other], 12) == [0, 10]
     await asyncio.sleep(0.1)
-    rig.registry.seen(worker_id)
+    rig.registry.note_alive(worker_id)
     assert await shares(rig, [sink, other], 1) == [3, 0]
     await rig.registry.leave(worker_id)
     await asyncio.sleep(DEPRIORITISED_S + 1)  # nobody misses it

@@ -87,7 +87,7 @@ async def test_a_reader_of_the_log_without_a_key_does_not_get_the_secret_of_the_
 def keyring_after(api: Api, *entries: bytes) -> Keyring:
     changes, _ = changes_in([*enumerate(entries)], epoch=2)
     source = type("Source", (), {"state": with_changes(api.node.raft.state, changes)})
-    return Keyring.of(api.node.services).reading(source())
+    return Keyring.of(api.node.services).with_state(source())
 
 
 async def test_unapplied_entries_count_only_if_the_state_machine_would_accept_them(
@@ -124,7 +124,7 @@ async def test_a_read_that_began_on_an_empty_node_is_withheld_if_the_keys_arrive
 
     api.node.follow(None)
     monkeypatch.setattr(
-        read_only_views, "is_empty", lambda _: not views.opening(api.node.raft.state)
+        read_only_views, "is_empty", lambda _: not views.access_activation(api.node.raft.state)
     )
     monkeypatch.setattr(api.node.services.metrics, "rendered", render_late)
     assert (await api("GET", "/metrics")).code == "not_ready"

@@ -91,14 +91,14 @@ def test_a_low_number_says_nothing_while_many_are_open(caplog: pytest.LogCapture
     caplog.set_level(logging.INFO, "quorate.vitals")
     vitals = Vitals()
     vitals.files.limit = 1_000
-    assert vitals.opened(798)
-    assert vitals.opened(799)
-    assert vitals.opened(10)
-    assert vitals.opened(800)
+    assert vitals.note_descriptor(798)
+    assert vitals.note_descriptor(799)
+    assert vitals.note_descriptor(10)
+    assert vitals.note_descriptor(800)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
-    assert not vitals.opened(900)
-    assert not vitals.opened(10)
+    assert not vitals.note_descriptor(900)
+    assert not vitals.note_descriptor(10)
     assert vitals.warnings() == ["901 of 1,000 file descriptors are in use"]
     vitals.check()  # counts, and there are few
-    assert vitals.opened(10)
+    assert vitals.note_descriptor(10)
     assert vitals.warnings() == []

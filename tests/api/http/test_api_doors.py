@@ -163,7 +163,7 @@ async def test_the_quota_of_a_tenant_holds_on_every_way(doors: Doors) -> None:
         answers = await doors.through(door, request)
         assert [status for status, _, _ in answers][-2:] == [201, 429], door
         assert b"quota jobs of" in answers[-1][2]
-    assert not doors.leader.node.services.under_way._counts
+    assert not doors.leader.node.services.quota_reservations._counts
 
 
 async def test_the_bound_of_a_queue_holds_for_fast_connections_at_the_same_time(
@@ -177,7 +177,7 @@ async def test_the_bound_of_a_queue_holds_for_fast_connections_at_the_same_time(
         client.send(post(b"[%b,%b]" % (JOB, JOB), path=BATCH))
     assert sorted([(await client.answer())[0] for client in clients]) == [201] * 2 + [429] * 7
     assert doors.leader.acceptor.submitted_total == 2
-    assert not doors.leader.node.services.under_way._counts
+    assert not doors.leader.node.services.quota_reservations._counts
 
 
 async def test_a_repeated_batch_is_counted_once_on_every_way(
@@ -201,7 +201,7 @@ async def test_an_accepted_job_is_never_said_to_be_refused(
         raise HistoryError("the disk fails")
 
     monkeypatch.setattr(
-        "cluster.api.http.fast_connection_acceptor.plain_answer", lambda *asked: None
+        "cluster.api.http.fast_connection_acceptor.live_job_response", lambda *asked: None
     )
     monkeypatch.setattr("cluster.api.jobs.lookup_and_listing.find_job", unreadable)
     for door in ("ordinary", "fast", "follower"):

@@ -10,7 +10,7 @@ from acceptor_rig import JOB, Served, post
 from api_fakes import until
 
 from cluster.api.http import fast_connection
-from cluster.api.http.minimal_http import plain_head
+from cluster.api.http.minimal_http import parse_submission_head
 from cluster.consensus import ProposalOutcome
 
 GET = b"GET /v1/queues HTTP/1.1\r\nHost: here\r\n\r\n"
@@ -317,12 +317,12 @@ BATCH_HOST = b"POST /v1/jobs/batch HTTP/1.1\r\nHost: h\r\n"
     ],
 )
 def test_only_heads_without_any_doubt_are_plain(head: bytes, length: int | None) -> None:
-    plain = plain_head(head)
+    plain = parse_submission_head(head)
     assert (plain.length if plain else None) == length
 
 
 def test_a_plain_head_says_which_key_it_shows() -> None:
     head = HOST + b"Content-Length: 7\r\nAuthorization: "
-    plain = plain_head(head + b"Bearer qrt_1f_2e")
+    plain = parse_submission_head(head + b"Bearer qrt_1f_2e")
     assert plain is not None and (plain.length, plain.credential) == (7, "qrt_1f_2e")
-    assert plain_head(head + b"Basic YTpi") is None
+    assert parse_submission_head(head + b"Basic YTpi") is None

@@ -231,7 +231,7 @@ async def test_the_keys_that_the_sdk_makes_up_do_not_pile_up_for_a_day(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        fast_connection_acceptor.Acceptor, "pass_on", None
+        fast_connection_acceptor.Acceptor, "hand_over", None
     )  # The fast connection takes them.
     url = f"http://127.0.0.1:{served.acceptor.port}"
     async with Client(url, retry_seconds=100, follow_members=False) as client:

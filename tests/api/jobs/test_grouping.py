@@ -13,7 +13,7 @@ import pytest
 from cluster.api.access.principals import ANYBODY, WHO
 from cluster.api.errors import ProblemError
 from cluster.api.jobs import request_to_job_groups
-from cluster.api.jobs.description_and_metadata import Noted, text_of
+from cluster.api.jobs.description_and_metadata import KeysAndNotes, text_of
 from cluster.api.jobs.keys_and_worker_requirements import job_keys_of
 from cluster.api.jobs.many import batch_body as alike
 from cluster.api.jobs.many.batch_body import Grouped, decode_batch
@@ -106,7 +106,7 @@ def test_jobs_of_which_one_was_sent_come_to_what_they_come_to_apart() -> None:
 def beside(found: Grouped, at: int) -> tuple[KeySet | None, bytes]:
     """Keys and notes of a job, in whichever form they are handed on."""
     said = found.keys.get(at)
-    keys, notes = (said.keys, said.notes) if isinstance(said, Noted) else (said, b"")
+    keys, notes = (said.keys, said.notes) if isinstance(said, KeysAndNotes) else (said, b"")
     return KeySet(job_keys_of(keys, {})) if isinstance(keys, Mapping) else keys, notes
 
 

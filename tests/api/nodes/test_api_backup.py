@@ -194,7 +194,7 @@ async def test_a_restored_history_lacks_what_the_backup_lacked(
     for name, folder in data.items():
         history = History.open(folder / "history.sqlite", 0)
         found[name] = list(history.lacks)
-        assert (await history.exchange.standing()).complete_to == (
+        assert (await history.exchange.progress_and_gaps()).complete_to == (
             index if name == "whole" else last
         )
         await history.close()

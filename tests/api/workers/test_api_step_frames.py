@@ -12,7 +12,7 @@ from test_api_worker_stream import linked
 from cluster.actors.services_for_api import Overloaded
 from quorate.clients.response_types import read
 from quorate.wire.durable import StepsAnswer
-from quorate.worker.durable_step_frames import _fresh
+from quorate.worker.durable_step_frames import _empty_journal
 
 
 async def test_steps_are_saved_by_frames(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,7 +61,7 @@ async def test_functions_begin_by_frames_if_they_have_nothing_behind_them(api: A
     assert holds == [False, True, False, False, False]
     for job_id, at_ms, has in zip(ids, created_ms, holds[:2], strict=False):
         told = read((await api("GET", f"/v1/jobs/{job_id}/steps")).raw, StepsAnswer)
-        assert (told.created_at, told.holds) == (_fresh(at_ms, has).created_at, has)
+        assert (told.created_at, told.holds) == (_empty_journal(at_ms, has).created_at, has)
 
 
 def _refuse(command: object) -> asyncio.Future[object]:

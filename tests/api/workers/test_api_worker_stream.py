@@ -135,7 +135,7 @@ async def test_results_that_arrive_during_a_commit_share_the_next_one(api, node)
         await link.send("done", 3, [[ids[2], 1]])
         await link.send("failed", 4, [[ids[3], 1, "E", "m", False]])
         connection = next(iter(node.app[stream.CONNECTIONS]))
-        await until(lambda: connection._intake.items == 5)
+        await until(lambda: connection._committer.items == 5)
         node.log.release()
         acks = [await link.next() for _ in range(4)]
         assert acks == [["ack", 1, []], ["ack", 2, [77]], ["ack", 3, []], ["ack", 4, []]]
@@ -387,8 +387,8 @@ async def test_too_many_results_stop_the_reading(api, node, monkeypatch):
         for seq in range(10):
             await link.send("done", seq, [[1000 + seq, 1], [2000 + seq, 1]])
         connection = next(iter(node.app[stream.CONNECTIONS]))
-        await until(lambda: connection._intake.items > 5)
-        assert connection._intake.items < 20
+        await until(lambda: connection._committer.items > 5)
+        assert connection._committer.items < 20
         node.log.release()
         for seq in range(10):
             assert await link.next() == ["ack", seq, [1000 + seq, 2000 + seq]]

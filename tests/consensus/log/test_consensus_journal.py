@@ -11,7 +11,7 @@ from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
 from cluster.consensus.log.durable_position_file import COMMITTED, read_mark
 from cluster.consensus.log.file_system_interface import FILES
 from cluster.consensus.log.journal import NO_OP, Journal
-from cluster.consensus.log.recovery import Recovered, read_journal, settle
+from cluster.consensus.log.recovery import Recovered, read_journal, truncate_and_sync
 from cluster.consensus.snapshots.file import SnapshotFile
 from cluster.consensus.snapshots.receive_and_install import align
 
@@ -58,7 +58,7 @@ def open_journal(
 ) -> tuple[Journal, InlineDisk]:
     folder.mkdir(exist_ok=True)
     found = read_journal(FILES, folder, CLUSTER)
-    settle(FILES, folder, found)
+    truncate_and_sync(FILES, folder, found)
     journal = Journal(found, 1)
     files = SegmentFiles(FILES, folder, CLUSTER, found, segment_bytes, fsync=fsync)
     disk = InlineDisk(files, journal)
@@ -70,7 +70,7 @@ def append(journal: Journal, count: int, term: int, size: int = 5) -> None:
     for _ in range(count):
         index = journal.last_index + 1
         journal.add(bytes([index % 256]) * size, index, term)
-        journal.kick()
+        journal.start_flush()
 
 
 def state_of(found: Recovered) -> State:
@@ -326,7 +326,7 @@ def test_a_snapshot_that_outran_the_journal_brings_its_term_along(tmp_path: Path
     snapshot = SnapshotFile(tmp_path / "snap", 100, 5)
     again, disk = open_journal(tmp_path / "j")
     align(again, snapshot)
-    again.kick()
+    again.start_flush()
     assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (5, None)
     disk.close()
     found = read_journal(FILES, tmp_path / "j", CLUSTER)
@@ -368,7 +368,7 @@ def test_nothing_is_noted_of_a_life_that_may_not_come_to_be(tmp_path: Path) -> N
     journal, disk = open_journal(tmp_path, fsync=True)
     disk.files.committed = journal.committed_here
     journal.add(NO_OP, 2, 1)
-    journal.kick()
+    journal.start_flush()
     journal.setRaftCommitIndex(2)
     disk.files.note_durable()
     assert read_mark(FILES, tmp_path, COMMITTED) == 0

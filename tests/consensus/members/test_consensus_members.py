@@ -14,15 +14,15 @@ from cluster.consensus.members.member_list import (
     CONFIG,
     Member,
     MemberList,
-    adding,
     binding,
     config_entry,
     decode_members,
     encode_members,
     first_members,
     is_single_step,
-    promoting,
-    removing,
+    with_member,
+    with_voter,
+    without_member,
 )
 from cluster.consensus.network.mesh import Refused
 from cluster.consensus.network.message_format import (
@@ -50,11 +50,11 @@ def make(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> MakeWorld:
 
 
 def test_steps_change_one_voter_at_most() -> None:
-    joined = adding(ABC, "d:1", "joining")
+    joined = with_member(ABC, "d:1", "joining")
     assert joined.voters == ABC.voters and joined.find("d:1") == Member("d:1", "joining")
-    voting = promoting(joined, "d:1")
+    voting = with_voter(joined, "d:1")
     assert voting.voters == ("a:1", "b:1", "c:1", "d:1")
-    smaller = removing(binding(voting, {"b:1": "f1"}), "b:1")
+    smaller = without_member(binding(voting, {"b:1": "f1"}), "b:1")
     assert smaller.voters == ("a:1", "c:1", "d:1") and smaller.removed == (("b:1", "f1"),)
     assert is_single_step(joined, voting) and not is_single_step(ABC, voting)
     assert decode_members(encode_members(smaller)) == smaller
@@ -63,9 +63,9 @@ def test_steps_change_one_voter_at_most() -> None:
 @pytest.mark.parametrize(
     ("step", "code"),
     [
-        (lambda: adding(ABC, "b:1", "joining"), "already_member"),
-        (lambda: removing(ABC, "x:1"), "not_a_member"),
-        (lambda: removing(first_members(("a:1",)), "a:1"), "last_voter"),
+        (lambda: with_member(ABC, "b:1", "joining"), "already_member"),
+        (lambda: without_member(ABC, "x:1"), "not_a_member"),
+        (lambda: without_member(first_members(("a:1",)), "a:1"), "last_voter"),
     ],
 )
 def test_impossible_steps_say_why(step: Callable[[], MemberList], code: str) -> None:
@@ -84,19 +84,19 @@ def test_a_folder_is_bound_for_good() -> None:
     bound = binding(ABC, {"b:1": "f1"})
     assert [bound.refusal("b:1", folder) for folder in ("f1", "f2")] == ["", "other_folder"]
     assert bound.refusal("c:1", "anything") == bound.refusal("stranger:1", "f1") == ""
-    again = adding(removing(bound, "b:1"), "b:1", "joining")
+    again = with_member(without_member(bound, "b:1"), "b:1", "joining")
     assert [again.refusal("b:1", folder) for folder in ("f1", "f2")] == ["removed", ""]
 
 
 def test_the_roster_follows_the_log() -> None:
     roster = Roster("a:1", ABC, 1)
-    four = adding(ABC, "d:1", "voter")
+    four = with_member(ABC, "d:1", "voter")
     roster.appended(5, four)
     assert roster.quorum == 3 and roster.voters == ("b:1", "c:1", "d:1")
     assert roster.at(4) == ABC and roster.at(5) == four
     roster.cut_from(5)
     assert roster.current == ABC and roster.quorum == 2
-    three = removing(four, "c:1")
+    three = without_member(four, "c:1")
     roster.appended(6, four)
     roster.appended(7, three)
     assert roster.links == ("b:1", "c:1", "d:1") and roster.voters == ("b:1", "d:1")
@@ -213,7 +213,7 @@ def test_a_lone_voter_sends_nothing_before_its_disk_knows_the_term(
 def test_a_configuration_counts_from_its_place_in_the_log(make: MakeWorld) -> None:
     world = make(entries=[(b"\x00x", 2, 1)], term=1)
     world.connect("b:1")
-    four = adding(ABC, "d:1", "voter")
+    four = with_member(ABC, "d:1", "voter")
     world.append("b:1", 1, (2, 1), (config_entry(four), 3, 1))
     assert world.core.roster.quorum == 3 and world.network.peers == ("b:1", "c:1", "d:1")
     world.connect("c:1")
@@ -284,8 +284,8 @@ def test_a7_a_wiped_disk_is_not_let_in_by_a_node_that_has_just_started(make: Mak
 
 
 def test_a_node_that_comes_back_with_a_new_folder_is_let_in_by_the_log(make: MakeWorld) -> None:
-    gone = removing(BOUND, "b:1")
-    back = adding(gone, "b:1", "joining")
+    gone = without_member(BOUND, "b:1")
+    back = with_member(gone, "b:1", "joining")
     world = make(entries=a_log_of(BOUND), term=1)
     world.connect("c:1")
     world.append("c:1", 1, (2, 1), (config_entry(gone), 3, 1), commit=2)
@@ -323,8 +323,8 @@ def test_who_is_to_be_added_does_not_end_because_somebody_is_behind(
     world.network.inbox.append(Refused("b:1", "other_folder"))
     world.run()
     assert bool(world.fatal) is not joins
-    rebound = binding(removing(BOUND, "a:1"), {"b:1": "fb"})
-    rebound = binding(adding(rebound, "a:1", "voter"), {"a:1": "new"})
+    rebound = binding(without_member(BOUND, "a:1"), {"b:1": "fb"})
+    rebound = binding(with_member(rebound, "a:1", "voter"), {"a:1": "new"})
     member = make(entries=a_log_of(BOUND, rebound), term=1)
     member.network.folders = {"a:1": "new"}
     member.network.inbox.append(Refused("b:1", "other_folder"))

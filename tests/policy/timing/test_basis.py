@@ -35,5 +35,5 @@ def test_the_text_can_be_read_again() -> None:
 def test_a_change_concerns_who_uses_what_changed(old: str, concerned: list[Plan]) -> None:
     change = Change.between(Basis.read(old), BASIS)
     plans = (UTC_CRON, UTC_EVERY, ZONED, GERMAN)
-    assert [plan for plan in plans if change.concerns(plan)] == concerned
+    assert [plan for plan in plans if change.affects(plan)] == concerned
     assert bool(change) == bool(concerned)

@@ -25,7 +25,7 @@ class Ends(ReportQueue):
         super().__init__()
         self.told: dict[Key, tuple[str, Any, str | None]] = {}
 
-    def done(self, key: Key, output: bytes | None, log: str | None, **_: Any) -> None:
+    def completed(self, key: Key, output: bytes | None, log: str | None, **_: Any) -> None:
         self.told[key] = "done", None if output is None else json.loads(output), log
 
     def failed(

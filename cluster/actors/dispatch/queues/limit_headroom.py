@@ -104,7 +104,7 @@ class Headroom:
             return 0, 0
         if not limit.rate.count:  # Without a rate limit, skip the costly clock read.
             place = self._find(subject) if self._given else None
-            return limit.room(running + (place.going if place is not None else 0), 0, 0), 0
+            return limit.headroom(running + (place.going if place is not None else 0), 0, 0), 0
         now_ns = self._now_ms() * MS_NS
         free_ns = max(self._state().tables.starts.free_ns(subject, limit.rate), now_ns)
         if self._given:
@@ -112,7 +112,7 @@ class Headroom:
             running += place.going if place is not None else 0
             units = place.going + place.extra if place is not None else 0
             free_ns += units * limit.rate.interval_ns
-        room = limit.room(running, free_ns, now_ns, cost)
+        room = limit.headroom(running, free_ns, now_ns, cost)
         if room or (limit.concurrency and running >= limit.concurrency):
             return room, 0
         return 0, -(-limit.opens_ns(free_ns, cost) // MS_NS)
@@ -124,7 +124,7 @@ class Headroom:
         tables = self._state().tables
         if tables.breakers.open or tables.limits.odd_keys:
             return self.under(row.asks)[0] > 0
-        return tables.limits.lets(row.places, going=True)
+        return tables.limits.allows_one_more(row.places, going=True)
 
     def under(self, asks: Asks) -> tuple[int, Subject | None, int]:
         """Return how many jobs with these keys can start now. If none can, also return the blocking
@@ -270,7 +270,7 @@ class Headroom:
             self._costs.update(dict.fromkeys(job_ids, beyond))
 
     def _find(self, subject: Subject) -> KeyUsage | None:
-        return self._state().tables.job_keys.place(subject) or self._lanes.get(subject)
+        return self._state().tables.job_keys.usage_of(subject) or self._lanes.get(subject)
 
     def _place(self, subject: Subject) -> KeyUsage:
         place = self._find(subject)

@@ -9,7 +9,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import require_asked
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import room_for_jobs
@@ -17,11 +17,11 @@ from cluster.api.jobs.dead_letters import grouping_by_cause as failures
 from cluster.api.jobs.dead_letters.grouping_by_cause import DeadLettersQuery, filter_of
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
-    answer,
+    count_fitting_page,
     cut_to_preview,
     decode_cursor,
     encode_cursor,
-    fitting,
+    job_response,
     parse_job_id,
     unknown_job,
 )
@@ -61,9 +61,9 @@ async def list_dead(call: Call[None, DeadLettersQuery]) -> Page[wire.JobView]:
     else:
         found = views.dead_jobs(services.raft.state, JobFilter(), before_id, query.limit + 1)
     cut_to_preview(services, found, query.preview)
-    shown = found[: fitting(found[: query.limit])]
+    shown = found[: count_fitting_page(found[: query.limit])]
     views.add_gate_facts(services.raft.state, shown)
-    items = [answer(services, view) for view in shown]
+    items = [job_response(services, view) for view in shown]
     return Page(items, encode_cursor(shown[-1].id) if len(shown) < len(found) else None)
 
 
@@ -83,9 +83,9 @@ async def _fitting(
 @routes.add("GET", "/v1/dlq/groups", "Group dead letters by cause", need=READ_QUEUE)
 async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
     query, services = call.query, call.services
-    require_asked(own(query.queue))
+    require_asked(with_tenant(query.queue))
     wanted = filter_of(query)
-    groups = await call.kept(failures.Scans).find(
+    groups = await call.singleton(failures.Scans).find(
         services,
         ("groups", msgspec.json.encode(wanted, order="sorted")),
         lambda slices: failures.groups_of(services, wanted, slices),
@@ -94,7 +94,7 @@ async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
     items = [
         FailureGroup(
             each.id, each.name, each.error_type, each.message, each.example, str(each.newest_id),
-            [*map(shown, each.queues)], each.count, time_field(each.first_ms),
+            [*map(without_tenant, each.queues)], each.count, time_field(each.first_ms),
             time_field(each.last_ms), each.tenant or None,
         )
         for each in groups[: query.limit]
@@ -108,10 +108,12 @@ async def get_dead(call: Call[None, Query]) -> wire.JobView:
     view = views.job(call.services.raft.state, job_id)
     if view is None or view.state != lifecycle.FAILED or not WHO.get().sees(view.spec.queue):
         raise unknown_job(job_id)
-    return answer(call.services, view)
+    return job_response(call.services, view)
 
 
-async def _chosen(services: Services, request: ReplayRequest | PurgeRequest) -> Selection:
+async def _select_dead_letters(
+    services: Services, request: ReplayRequest | PurgeRequest
+) -> Selection:
     if request.ids is not None:
         return seen_by_ids(services, request.ids)
     chosen: list[int] = []
@@ -142,7 +144,7 @@ async def _bulk_answer(
 )
 async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     services, request = call.services, call.body
-    chosen = await _chosen(services, request)
+    chosen = await _select_dead_letters(services, request)
     valid = chosen.valid()
     command = retry_command(services, valid, request)
     command = with_failed_steps(services, command, request.failed_steps)
@@ -168,7 +170,7 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
 )
 async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:
     services = call.services
-    chosen = await _chosen(services, call.body)
+    chosen = await _select_dead_letters(services, call.body)
     valid = chosen.valid()
     undo = await open_undo(services, "purge dead letters", len(valid), call.body.undo)
     codes = await propose_in_parts(services, lambda part: PurgeDead(part, undo.id), valid)

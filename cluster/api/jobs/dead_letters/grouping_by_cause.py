@@ -24,7 +24,7 @@ from cluster.api.access.payload_redaction import sees_errors
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own
 from cluster.api.access.response_decryption import plain_text
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import ReadQuery
 from cluster.api.jobs.description_and_metadata import pairs_of, search_of
 from cluster.api.shared_query_types import Limit, MetadataTexts, Preview, Words
@@ -112,11 +112,11 @@ def _kind_of(wanted: DeadFilterRequest) -> JobFilter:
     """Builds the filter on queue, task, tag and notes. Raises ProblemError if the caller may not
     see the queue."""
     noted = search_of(wanted.metadata, wanted.description)
-    kind = "", own(wanted.queue or ""), wanted.name or "", wanted.tag or ""
+    kind = "", with_tenant(wanted.queue or ""), wanted.name or "", wanted.tag or ""
     return only_own(JobFilter(*kind, notes=noted))
 
 
-def _wants(wanted: DeadFilterRequest, tenants: Collection[str]) -> Wants:
+def _filter_predicate(wanted: DeadFilterRequest, tenants: Collection[str]) -> Wants:
     """Returns a predicate for the rest of the filter: failure time, group and error text."""
     group, text = wanted.group, (wanted.error or "").casefold()
     until_ms = None if wanted.before is None else round(wanted.before.timestamp() * 1000)
@@ -140,7 +140,7 @@ async def fitting(
     """Yields the matching dead letters with ids below `before_id` (0: all), newest first. Raises
     ProblemError if the caller may not see the queue."""
     slices = slices or Slices(services.clock)
-    fits = _wants(wanted, access_views.tenants(services.raft.state))
+    fits = _filter_predicate(wanted, access_views.tenants(services.raft.state))
     is_blind = not sees_errors()
     for found in views.failures(services.raft.state, _kind_of(wanted), before_id):
         for failure in found:

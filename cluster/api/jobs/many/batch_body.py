@@ -115,7 +115,7 @@ class CompactBatch:
             return None
         return [*map(given, texts)] if ABSENT in texts else texts
 
-    def apart(self) -> list[JobRequest]:
+    def as_requests(self) -> list[JobRequest]:
         return [replace(self.head, payload=payload) for payload in self._payloads]
 
 
@@ -185,7 +185,7 @@ Read = Items | CompactBatch
 T = TypeVar("T")
 
 
-class _Line(Struct):
+class _LineKind(Struct):
     """The fields that distinguish a job from a batch object. Other fields are skipped."""
 
     name: Raw | UnsetType = UNSET
@@ -247,7 +247,7 @@ for _fields in (NOTED_FIELDS, KEYED_FIELDS, PLAIN_FIELDS):  # the plainest is tr
     _decode_lines = _plain_first(msgspec.json.Decoder(_Job).decode_lines, _decode_lines)
 _decode_job = msgspec.json.Decoder(JobRequest).decode
 _decode_raw_list = msgspec.json.Decoder(list[Raw]).decode
-_decode_line = msgspec.json.Decoder(_Line).decode
+_decode_line = msgspec.json.Decoder(_LineKind).decode
 _decode_raw_object = msgspec.json.Decoder(_RawBatch).decode
 _decode_homogeneous_body = msgspec.json.Decoder(_HomogeneousBody).decode
 _USUAL_OBJECT = re.compile(rb'\s*+\{\s*+"jobs"')
@@ -466,12 +466,12 @@ class _Jobs:
                 )
                 item: JobRequest | ProblemError = ProblemError("payload_too_large", message)
             else:
-                item = _one(raw, JobRequest if self._wrong < EXPLAINED_MAX else None)
+                item = _decode_one(raw, JobRequest if self._wrong < EXPLAINED_MAX else None)
             self._wrong += isinstance(item, ProblemError)
             self.items.append(item)
 
 
-def _one(raw: Raw | bytes, kind: type | None) -> JobRequest | ProblemError:
+def _decode_one(raw: Raw | bytes, kind: type | None) -> JobRequest | ProblemError:
     try:
         try:
             return _decode_job(raw)

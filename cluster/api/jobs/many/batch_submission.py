@@ -162,7 +162,7 @@ def _by_place(grouped: Grouped, pointer: str) -> Iterator[None]:
     try:
         yield
     except UnknownJobs as unknown:
-        raise unknown.among(pointer, grouped.accepted) from None
+        raise unknown.errors_at(pointer, grouped.accepted) from None
 
 
 def _refuse_overflow(services: Services, grouped: Grouped) -> Steps[list[ProblemError]]:

@@ -9,11 +9,16 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.api.access.role_permissions import SUBMIT_JOBS
-from cluster.api.access.tenant_name_prefixes import own
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.jobs.description_and_metadata import extras_of_clone, search_of
 from cluster.api.jobs.job_routes import clone_group
-from cluster.api.jobs.lookup_and_listing import decode_cursor, encode_cursor, fitting, page
+from cluster.api.jobs.lookup_and_listing import (
+    count_fitting_page,
+    decode_cursor,
+    encode_cursor,
+    page,
+)
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
@@ -46,10 +51,15 @@ async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
     services, asked = call.services, call.body
     key, selector = request_key(call.request, call.raw, services), asked.filter
     noted = search_of(selector.metadata, selector.description)
-    kind = selector.status or "", own(selector.queue or ""), selector.name or "", selector.tag or ""
+    kind = (
+        selector.status or "",
+        with_tenant(selector.queue or ""),
+        selector.name or "",
+        selector.tag or "",
+    )
     wanted = JobFilter(*kind, notes=noted)
     found, before_id = await page(services, wanted, decode_cursor(asked.cursor), AT_ONCE)
-    if (count := fitting(found)) < len(found):
+    if (count := count_fitting_page(found)) < len(found):
         found, before_id = found[:count], found[count - 1].id
     since_ms = asked.ended_since.timestamp() * 1000 if asked.ended_since is not None else 0
     chosen = [view for view in found if view.finished_ms >= since_ms]

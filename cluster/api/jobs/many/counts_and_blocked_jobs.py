@@ -14,7 +14,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.api.access.principals import WHO
 from cluster.api.access.queue_scope import only_own, require_asked
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, ReadQuery, Routes
 from cluster.api.jobs.dead_letters import grouping_by_cause
 from cluster.api.jobs.dead_letters.grouping_by_cause import FailuresQuery
@@ -38,9 +38,9 @@ async def count_jobs(call: Call[None, FailuresQuery]) -> CountAnswer:
     """`failed` counts dead letters. With `consistency=stale` and very many dead letters, that count
     may be a few seconds old."""
     query, state, who = call.query, call.services.raft.state, WHO.get()
-    require_asked(own(query.queue))
+    require_asked(with_tenant(query.queue))
     noted = search_of(query.metadata, query.description)
-    wanted = JobFilter("", own(query.queue), query.name, query.tag, notes=noted)
+    wanted = JobFilter("", with_tenant(query.queue), query.name, query.tag, notes=noted)
     if query.error or query.group:
         return CountAnswer(0, 0, await _failed(call))
     failed = views.dead_count(state)
@@ -70,7 +70,7 @@ async def _failed(call: Call[None, FailuresQuery]) -> int:
             found += 1
         return found
 
-    return await call.kept(grouping_by_cause.Scans).find(
+    return await call.singleton(grouping_by_cause.Scans).find(
         services,
         ("count", msgspec.json.encode(wanted, order="sorted")),
         count,
@@ -97,7 +97,7 @@ async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
         known = Facts(facts.is_queue_paused, facts.is_name_paused, facts.is_offered)
         reason = next(blocking_gates(known), None)
         if reason is not None:
-            found.append(HeldJobs(shown(lane.queue), lane.name, reason, len(lane)))
+            found.append(HeldJobs(without_tenant(lane.queue), lane.name, reason, len(lane)))
     places: dict[tuple[str, str], RequirementChecker] = {}
     for placed in list(services.ready.all_placed()):
         await slices.step()
@@ -109,5 +109,5 @@ async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
             places[placed.key] = RequirementChecker(state, *placed.key)
         if places[placed.key].find(placed.wants)[0]:
             ready = sum(map(len, placed.lines()))
-            found.append(HeldJobs(shown(placed.queue), placed.name, "no_worker", ready))
+            found.append(HeldJobs(without_tenant(placed.queue), placed.name, "no_worker", ready))
     return HeldAnswer(nlargest(call.query.limit, found, key=lambda held: held.ready))

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from cluster.actors.proposals.audit_context import SIGNER, one_entry
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.response_decryption import plain
+from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.name_validation import refuse
+from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.api.jobs.write_route_helpers import PART_JOBS, propose
 from cluster.machine import views
@@ -36,7 +36,7 @@ def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
     an object, because merging would discard it."""
     text = payload.strip()
     if text not in (b"", ABSENT) and not text.startswith(b"{"):
-        raise refuse(
+        raise validation_error(
             "/payload_merge",
             f"the payload of job {job_id} is not a JSON object, so there is nothing to merge "
             "into: choose other jobs, or give a whole `payload`",
@@ -78,7 +78,7 @@ async def replay_merged(
         is_dead = view is not None and view.state == lifecycle.FAILED
         # The state machine rejects a job that is no longer a dead letter, whatever its payload.
         text = (
-            merged_payload(job_id, plain(services, view.payload), changes)
+            merged_payload(job_id, decrypt_payload(services, view.payload), changes)
             if view is not None and is_dead
             else b""
         )

@@ -14,7 +14,7 @@ from cluster.machine.jobs.dead_letters import DeadJob
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
-from cluster.machine.jobs.per_job_cost_totals import pay, with_spent
+from cluster.machine.jobs.per_job_cost_totals import charge_failed_attempt, with_spent
 from cluster.machine.limits.table import Subject
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Tables
@@ -26,7 +26,7 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
     tables = state.tables
     finished = with_needs(tables, Finished(job, state.now_ms, None, "cancelled", reason))
     if tables.workers.rates or tables.spending:
-        pay(state, job, is_reported=False)
+        charge_failed_attempt(state, job, is_reported=False)
         finished = with_spent(tables, finished)
     effects.jobs_stopping.append((job.worker_id, job.id, job.attempt))
     effects.jobs_finished.append(finished)

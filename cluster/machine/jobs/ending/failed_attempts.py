@@ -17,7 +17,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.cancel_while_running import has_stopped
 from cluster.machine.jobs.keys.limit_key_table import ask_release
-from cluster.machine.jobs.per_job_cost_totals import WASTED, pay
+from cluster.machine.jobs.per_job_cost_totals import WASTED, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.limits.table import Subject
@@ -200,7 +200,7 @@ def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) ->
     earlier deadline is handled by its own timer."""
     state.tables.job_keys.freed.append(Subject("queue", job.kind.spec.queue))
     if state.tables.workers.rates:
-        pay(state, job)
+        charge_failed_attempt(state, job)
     _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
 
 
@@ -267,7 +267,7 @@ def record_attempt(
     """Add an ended attempt to the job's history and charge its cost. Old attempts are dropped."""
     if state.tables.workers.rates:
         is_wasted = outcome in WASTED or bool(error_type)
-        pay(state, job, is_wasted=is_wasted, is_reported=outcome != "lost")
+        charge_failed_attempt(state, job, is_wasted=is_wasted, is_reported=outcome != "lost")
     extra = extra_of(job)
     if extra.attempts is None:
         extra.attempts = []

@@ -44,7 +44,7 @@ def submit_following(
     live = state.tables.jobs.get(held.job_id) if held is not None else None
     is_strict = group.on_conflict == ON_CONFLICT_IN_STRICT_ORDER
     if group.on_conflict == ON_CONFLICT_AFTER and live is not None and _is_unstarted(state, live):
-        own = state.own(live.id)
+        own = state.mutable_job(live.id)
         assert own is not None
         own.payload = payload
         _defer(state, own, group, effects)
@@ -60,7 +60,7 @@ def take_place(
     """Create a job that replaces `old_id` and waits for the same predecessor."""
     row = state.tables.dependents.get(old_id)
     job_id = _create(state, group, key, payload, row.open[0], row.is_strict, effects)
-    job = state.own(job_id)
+    job = state.mutable_job(job_id)
     assert job is not None
     extra_of(job).unique_ttl_ms = group.unique_ttl_ms
     return job_id
@@ -87,7 +87,7 @@ def _create(
         due_ms, expires_at_ms = lifecycle.FOR_JOBS_MS, 0 if wait_ms else expires_at_ms
     one = JobGroup(group.spec, [payload], due_ms, expires_at_ms, group.deadline_ms)
     (job_id,) = create_group(state, one, effects)
-    job = state.own(job_id)
+    job = state.mutable_job(job_id)
     assert job is not None
     extra_of(job).unique_key = key
     hold_unique(state, key, job_id)

@@ -229,20 +229,20 @@ class JobKeys:
 
     def runs(self, subject: Subject) -> int:
         """Return the number of running jobs with this key value."""
-        place = self.place(subject)
+        place = self.usage_of(subject)
         return place.running if place is not None else 0
 
-    def place(self, subject: Subject) -> KeyUsage | None:
+    def usage_of(self, subject: Subject) -> KeyUsage | None:
         values = self._values.get(subject.name) if subject.kind == "key" else None
         return values.get(subject.value) if values is not None else None
 
-    def _places(self) -> Iterator[KeyUsage]:
+    def _all_usages(self) -> Iterator[KeyUsage]:
         return chain.from_iterable(values.values() for values in self._values.values())
 
     @property
     def running(self) -> dict[Subject, int]:
         """How many jobs run, by name and value of a key."""
-        return {place.subject: place.running for place in self._places() if place.running}
+        return {place.subject: place.running for place in self._all_usages() if place.running}
 
     def _values_of(self, name: str) -> Values:
         values = self._values.get(name)
@@ -279,9 +279,9 @@ class JobKeys:
         return row
 
     def put(self, job_id: int, keys: KeySet) -> None:
-        self.give(job_id, self.row_of(keys))
+        self.attach(job_id, self.row_of(keys))
 
-    def give(self, job_id: int, row: KeyRow) -> None:
+    def attach(self, job_id: int, row: KeyRow) -> None:
         row.jobs += 1
         self.jobs[job_id] = row
 
@@ -300,7 +300,9 @@ class JobKeys:
     def forget_unused(self, rows: Iterable[KeyRow]) -> None:
         """Remove those of these rows that no job uses."""
         for row in [row for row in rows if not row.jobs]:
-            known = self._sets.get(row.at) if isinstance(row, SetRow) else self.place(row.subject)
+            known = (
+                self._sets.get(row.at) if isinstance(row, SetRow) else self.usage_of(row.subject)
+            )
             if known is row:
                 self._forget(row)
 
@@ -393,7 +395,7 @@ class JobKeys:
     def recount_running(self, tables: Tables) -> None:
         """Recompute the running counts, which may be wrong. Resource reservations are left
         unchanged."""
-        for place in self._places():
+        for place in self._all_usages():
             place.running = 0
         running = chain.from_iterable(worker.running for worker in tables.workers.values())
         for row in filter(None, map(self.jobs.get, running)):
@@ -404,17 +406,17 @@ class JobKeys:
         """Do nothing, because keys have no timestamps."""
 
     def check(self) -> None:
-        rows: list[KeyRow] = [*self._sets.values(), *self._places()]
+        rows: list[KeyRow] = [*self._sets.values(), *self._all_usages()]
         assert sum(row.jobs for row in rows) == len(self.jobs), "the job counts of keys are wrong"
         assert all(row.jobs for row in self._sets.values()), "an unused key set remains"
         assert all(at == row.keys.at for at, row in self._sets.items()), "a key set is misfiled"
         placed = sum(row.wants is not None for row in self._sets.values())
         assert placed == self.placed, "the count of sets with requirements is wrong"
         assert all(self._values.values()), "names without values"
-        assert all(p.jobs or p.sets for p in self._places()), "an unused key value remains"
+        assert all(p.jobs or p.sets for p in self._all_usages()), "an unused key value remains"
         sets = Counter(place.subject for row in self._sets.values() for place in row.places)
-        assert sets == {p.subject: p.sets for p in self._places() if p.sets}, "places"
-        assert all(place.running >= 0 for place in self._places()), "negative running count"
+        assert sets == {p.subject: p.sets for p in self._all_usages() if p.sets}, "places"
+        assert all(place.running >= 0 for place in self._all_usages()), "negative running count"
 
 
 # -- app release pinning ---------------------------------------------------------------------------

@@ -59,7 +59,7 @@ from cluster.machine.time.replicated_timers import DUE, EXPIRE
 from quorate.wire.schedule_logical_time import LogicalTime
 
 
-class Followed(Protocol):
+class HasCallbacks(Protocol):
     """Any object with success and failure callbacks."""
 
     @property
@@ -286,7 +286,7 @@ def call_back(state: State, watcher: Watcher, finished: Finished, effects: Effec
         table.put(replace(row, left=row.left - 1))
 
 
-def follow(state: State, callbacks: Followed, finished: Finished, effects: Effects) -> None:
+def follow(state: State, callbacks: HasCallbacks, finished: Finished, effects: Effects) -> None:
     """Create the success or failure callback for a finished job, if it has one."""
     has_completed = finished.job.state == lifecycle.COMPLETED
     callback = callbacks.on_success if has_completed else callbacks.on_failure

@@ -42,7 +42,7 @@ def raise_priority(
         if job.state not in PENDING:
             ahead += state.tables.callers.open_of(job.id)
             continue
-        own = state.own(job.id)
+        own = state.mutable_job(job.id)
         assert own is not None
         if own.state == lifecycle.READY:
             own = withdraw_ready_job(state, own, effects)

@@ -8,7 +8,7 @@ alone.
 The modules `blocks`, `slices` and `paged_dict` are private to this package. Other code uses:
 
 * `table` to read jobs: `jobs[id]`, or `find` and `entries`, which return a `JobEntry` for one or
-  more similar jobs. To change a job, get its row from `State.own`.
+  more similar jobs. To change a job, get its row from `State.mutable_job`.
 * `operations` to create, wake and discard jobs, and `starting` to start their attempts.
 * `bulk_fast_paths` only to decorate the plain functions that complete, cancel and restore jobs.
 * `waiting_job_ranges` to queue and take waiting jobs, `listing` to search them, and `snapshot` to

@@ -344,7 +344,7 @@ def restore(
     table, row_of = state.tables.job_keys, cache(state.tables.job_keys.row_of)
     for job_id in filter(before_image.needs.__contains__, ids):
         if (keys := before_image.needs[job_id].keys) is not None:
-            table.give(job_id, row_of(keys))
+            table.attach(job_id, row_of(keys))
     state.totals.submitted += len(ids)
     state.totals.uncancelled += len(ids)
     state.tables.undo_log.count_undone(page.undo_id, len(ids))

@@ -53,8 +53,8 @@ class Kinds:
             yield
 
     def _add(self, rows: list[SpecRow]) -> None:
-        """Add the matching specs. This inlines `JobFilter.wants`, because a call per spec is too
-        slow."""
+        """Add the matching specs. This inlines `JobFilter.matches_spec`, because a call per spec is
+        too slow."""
         wanted, tables = self._wanted, self._tables
         if wanted.queue:
             queue = tables.queues.get(wanted.queue)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenant_name_prefixes import own, shown
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.write_route_helpers import propose
@@ -20,7 +20,7 @@ ONE: dict[str, Any] = {"path": "/v1/snippets/{name}", "places": {"name": Label}}
 
 
 def _answer(row: Snippet) -> SnippetView:
-    return SnippetView(shown(row.name), row.text, row.version, time_field(row.changed_ms))
+    return SnippetView(without_tenant(row.name), row.text, row.version, time_field(row.changed_ms))
 
 
 def _find(call: Call[Any, Any]) -> SnippetView:
@@ -39,10 +39,12 @@ async def get_snippet(call: Call[None, ReadQuery]) -> SnippetView:
 
 @routes.add("PUT", summary="Create a snippet, or set all of it", need=OPERATE_TENANT, **ONE)
 async def put_snippet(call: Call[SnippetRequest, Query]) -> SnippetView:
-    await propose(call.services, PutSnippet(Snippet(own(call.path("name")), call.body.text)))
+    await propose(
+        call.services, PutSnippet(Snippet(with_tenant(call.path("name")), call.body.text))
+    )
     return _find(call)
 
 
 @routes.add("DELETE", summary="Delete a snippet", need=OPERATE_TENANT, **ONE)
 async def delete_snippet(call: Call[None, Query]) -> None:
-    await propose(call.services, DeleteSnippet(own(call.path("name"))))
+    await propose(call.services, DeleteSnippet(with_tenant(call.path("name"))))

@@ -4,7 +4,7 @@ The history's own thread does the encoding and writing. The log is truncated onl
 that the history has flushed, so a finished job is always in one of the two. If a snapshot replaces
 entries that this node never applied, the history records a gap.
 
-The archivist also erases the history of deleted tenants. It finds them in the audit trail, so this
+The recorder also erases the history of deleted tenants. It finds them in the audit trail, so this
 works even if the node was down during the deletion. After a split, each side erases the other's.
 """
 
@@ -31,7 +31,7 @@ WORKER_COUNT_INTERVAL_S = 60.0  # Worker changes within this time are recorded a
 COPY_ERASED_MS = 86_400_000
 
 
-class Archivist:
+class HistoryRecorder:
     """Passes finished jobs and schedule events from effects to the history."""
 
     def __init__(self, raft: RaftState, history: History) -> None:

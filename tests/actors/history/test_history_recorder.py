@@ -8,7 +8,7 @@ from typing import Any, cast
 import msgspec
 from actor_rig import Rig, virtual
 
-from cluster.actors.history.archivist import Archivist
+from cluster.actors.history.recorder import HistoryRecorder
 from cluster.history import History, PastEvent
 from cluster.machine import views
 from cluster.machine.access.tenants import DropTenant
@@ -61,7 +61,7 @@ class Recorder:
 @virtual
 async def test_jobs_and_events_of_schedules_are_written_once_each() -> None:
     rig, history = Rig(), Recorder()
-    Archivist(rig.raft, cast(History, history))
+    HistoryRecorder(rig.raft, cast(History, history))
     await rig.lead([])
     put = PutSchedule("s", JobSpec("work"), b"null", "", 60_000, 1 << 50)
     for command in (
@@ -82,7 +82,7 @@ async def test_jobs_and_events_of_schedules_are_written_once_each() -> None:
 @virtual
 async def test_a_job_that_comes_back_and_ends_in_one_entry_has_all_its_ends() -> None:
     rig, history = Rig(), Recorder()
-    Archivist(rig.raft, cast(History, history))
+    HistoryRecorder(rig.raft, cast(History, history))
     await rig.lead([])
     await rig.proposer.propose(SubmitJobs([JobGroup(JobSpec("work"), [b"1", b"2"])]))
     undo = await rig.proposer.propose(BeginUndo("cancel"))
@@ -98,7 +98,7 @@ async def test_a_job_that_comes_back_and_ends_in_one_entry_has_all_its_ends() ->
 @virtual
 async def test_deleted_tenants_are_erased_also_where_a_snapshot_tells_of_them() -> None:
     rig, history, other = Rig(), Recorder(), Recorder()
-    Archivist(rig.raft, cast(History, history))
+    HistoryRecorder(rig.raft, cast(History, history))
     await rig.lead([])
     for command in (DropTenant("red"), SetLimit("queue", "mail", concurrency=1)):
         signed = Signed("ann (1)", msgspec.msgpack.encode(command))
@@ -106,7 +106,7 @@ async def test_deleted_tenants_are_erased_also_where_a_snapshot_tells_of_them() 
     await asyncio.sleep(0)
     (entry,) = [each for each in views.audit(rig.raft.state).rows() if each.action == "delete"]
     assert history.erased == [("red", entry.at_ms)]
-    Archivist(rig.raft, cast(History, other))  # of a node that was away
+    HistoryRecorder(rig.raft, cast(History, other))  # of a node that was away
     rig.raft.restore(list(rig.raft.snapshot()))
     await asyncio.sleep(1)
     assert other.erased == history.erased == [("red", entry.at_ms)]
