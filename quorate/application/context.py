@@ -105,21 +105,21 @@ class Context(Calls):
         "_waiters",
         "_work_done",
         "attempt",
-        "child_jobs",
         "failures",
         "has_sent",
         "in_process",
         "is_cleaning_up",
         "job_number",
-        "last_progress",
         "logical_time",
         "max_retries",
         "name",
+        "offspring",
         "origin",
         "queue",
         "stop_at",
         "stop_reason",
         "threads",
+        "told_progress",
         "unawaited",
     )
 
@@ -162,10 +162,10 @@ class Context(Calls):
         self.unawaited: UnawaitedCalls | None = None  # calls that may lack an `await`
         self.in_process: InProcess | None = None  # The steps of a function in a pool process.
         self._waiters: list[asyncio.Future[None]] | None = None
-        self.child_jobs: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
+        self.offspring: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
         self._log: BoundedLog | None = None
         self._logger: JobLogger | None = None
-        self.last_progress: tuple[float | None, str | None] | None = None  # the latest
+        self.told_progress: tuple[float | None, str | None] | None = None  # the latest
 
     @property
     def job_id(self) -> str:
@@ -299,7 +299,7 @@ class Context(Calls):
             message = message[:PROGRESS_CHARS_MAX]
         if self._function is not None and self._function.silences():
             return
-        self.last_progress = fraction, message
+        self.told_progress = fraction, message
         self._port.report_progress(self, fraction, message)
 
     def used(self, key: str, amount: int) -> None:
@@ -512,7 +512,7 @@ class Context(Calls):
         self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
         self.is_cleaning_up = False
         self._cancelled = True
-        for started in [*self.child_jobs.values()] if self.stop_reason == "cancelled" else ():
+        for started in [*self.offspring.values()] if self.stop_reason == "cancelled" else ():
             started.end()
         waiting = [waiter for waiter in self._waiters or () if not waiter.done()]
         for waiter in waiting:

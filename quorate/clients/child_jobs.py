@@ -75,9 +75,9 @@ def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
     job = _job()
     if job is None:
         return
-    found = job.child_jobs.get(end)
+    found = job.offspring.get(end)
     if found is None:
-        found = job.child_jobs[end] = ChildJobs(end)
+        found = job.offspring[end] = ChildJobs(end)
     for each, key in started:
         if key is None:
             if len(found.keyless) < KEYLESS_MAX:
@@ -90,7 +90,7 @@ def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
 def awaited(end: EndAll, each: str) -> Iterator[None]:
     """Treats a keyless submission as a child while the current job waits for it in this block."""
     job = _job()
-    found = None if job is None else job.child_jobs.get(end)
+    found = None if job is None else job.offspring.get(end)
     if found is None or each not in found.keyless:
         yield
         return

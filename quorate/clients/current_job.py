@@ -18,7 +18,7 @@ class RunningJob(Protocol):
     """The part of `Context` that clients use."""
 
     attempt: int
-    child_jobs: dict[Any, Any]  # The child jobs, by the function that cancels them.
+    offspring: dict[Any, Any]  # The child jobs, by the function that cancels them.
     logical_time: Any  # a `LogicalTime`, or None
 
     @property

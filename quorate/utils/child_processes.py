@@ -43,7 +43,7 @@ async def launch_in_new_session(
         )
 
 
-async def end_all(processes: Iterable[P], timeout_seconds: float) -> list[P]:
+async def end_all(processes: Iterable[P], patience_seconds: float) -> list[P]:
     """Sends SIGTERM to all processes, then SIGKILL to those that time out. Returns the killed
     ones."""
     alive = [process for process in processes if process.returncode is None]
@@ -53,7 +53,7 @@ async def end_all(processes: Iterable[P], timeout_seconds: float) -> list[P]:
     killed = []
     for process in alive:
         try:
-            async with asyncio.timeout(timeout_seconds):
+            async with asyncio.timeout(patience_seconds):
                 await process.wait()
         except TimeoutError:
             with suppress(ProcessLookupError):
@@ -111,11 +111,11 @@ class Child:
         self.signal(signal.SIGKILL)
         await self.wait()
 
-    async def stop(self, timeout_seconds: float = STOP_SECONDS) -> int:
+    async def stop(self, patience_seconds: float = STOP_SECONDS) -> int:
         """Sends SIGTERM, then SIGKILL if the process does not exit in time. Returns the exit
         code."""
         assert self._process is not None
-        await end_all([self._process], timeout_seconds)
+        await end_all([self._process], patience_seconds)
         return await self.wait()
 
     def log_text(self) -> str:
@@ -126,7 +126,7 @@ class Child:
         return (self.log_text().strip().splitlines() or ["its log is empty"])[-1]
 
 
-async def stop_all(children: Iterable[Child], timeout_seconds: float = STOP_SECONDS) -> None:
+async def stop_all(children: Iterable[Child], patience_seconds: float = STOP_SECONDS) -> None:
     """Stops all running children concurrently."""
     running = [child for child in children if child.is_running]
-    await asyncio.gather(*(child.stop(timeout_seconds) for child in running))
+    await asyncio.gather(*(child.stop(patience_seconds) for child in running))

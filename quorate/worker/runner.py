@@ -381,8 +381,8 @@ class Runner(JobTasks):
         for key, run in self.running.items():
             if run.created_context is None:
                 continue
-            if run.created_context.last_progress is not None:
-                self._outbox.progress(key, *run.created_context.last_progress)
+            if run.created_context.told_progress is not None:
+                self._outbox.progress(key, *run.created_context.told_progress)
             if text := run.created_context.log_text():
                 texts[key] = text
         self._outbox.log_again(texts)

@@ -89,7 +89,7 @@ async def test_a_retry_finds_what_the_cluster_has_forgotten(
 
 
 def is_waiting(context: Context, workflow_id: str) -> bool:
-    return any(workflow_id in started.own for started in [*context.child_jobs.values()])
+    return any(workflow_id in started.own for started in [*context.offspring.values()])
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
