@@ -99,6 +99,7 @@ class Day:
         storage = partial(SnapshotStorage, self.ledger, self.fail)
         settings = SETTINGS | {"worker_ttl_seconds": WORKER_TTL_MS / 1000}
         (self.node,) = cluster.add_nodes("n", 1, storage, **settings)
+        self.node.storage.rng = self.rng
         cluster.on_built = lambda node: node.raft.on_effects(self.observe)
         self._finished: list[tuple[int, list[Finished]]] = []
         self._rows = 0

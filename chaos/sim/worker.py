@@ -338,8 +338,7 @@ class SimWorker:
     def _leave_if_idle(self) -> None:
         idle = not self.running and not self.results.held
         if self.draining and idle and self.connection is not None and self.registered:
-            self.connection.send(("bye",))
-            self._drop_link()
+            self.connection.send(("bye",))  # The node then closes the connection.
             self.alive = False
             self.world.worker_left(self)
 

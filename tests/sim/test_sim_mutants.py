@@ -13,7 +13,7 @@ MINUTES = 1.0
 BEGIN = {
     "keep_missing_assignments": 4,
     "keep_the_credit": 7,
-    "no_attempt_fence": 3,
+    "no_attempt_fence": 4,
     "queue_up_again": 4,
     "restore_without_ready_queues": 3,
     "skip_what_a_pause_missed": 3,

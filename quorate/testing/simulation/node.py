@@ -110,6 +110,7 @@ class LedgerStorage(Storage):
 
     def __init__(self, ledger: Ledger) -> None:
         self.ledger = ledger
+        self.rng = ledger.rng  # Seeds the jitter of retries at each start.
         self.snapshot: Snapshot | None = None
 
     def open(self) -> None:
@@ -120,7 +121,7 @@ class LedgerStorage(Storage):
         self.consensus.snapshot = self.snapshot
 
     async def start(self) -> None:
-        self.node.registry._verdicts._rng.seed(self.ledger.rng.random())
+        self.node.registry._verdicts._rng.seed(self.rng.random())
         await self.consensus.start()
         self.node.history_recorder.settle()
         await self.node.serving.start()
