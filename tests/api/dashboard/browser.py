@@ -23,6 +23,14 @@ FOLDER = os.environ.get("SCREENSHOTS")
 PATIENCE_MS = 60_000  # After a slow response, the page waits up to 25 s before it polls again.
 # No name is looked up, and nothing but this machine can be reached, whatever a page would try.
 ALONE = "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"
+UNUSED = (
+    # These features start two more renderers for each window.
+    *("WebUIOmniboxPopup", "WebUIOmniboxAimPopup", "SpareRendererForSitePerProcess"),
+    # Playwright disables these too, but our list replaces its list.
+    *("AimEnabled", "AvoidUnnecessaryBeforeUnloadCheckSync", "DestroyProfileOnBrowserClose"),
+    *("HttpsUpgrades", "LensOverlay", "MediaRouter", "NetworkTimeServiceQuerying"),
+    *("OptimizationHints", "PaintHolding", "PreconnectToSearch"),
+)
 NEXT_FRAME = "new Promise((done) => requestAnimationFrame(() => setTimeout(done)))"
 
 playwright = pytest.importorskip(
@@ -31,6 +39,12 @@ playwright = pytest.importorskip(
 playwright.expect.set_options(timeout=PATIENCE_MS)
 expect = playwright.expect  # Unlike `assert`, it waits until the page shows the expected state.
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium: apt install chromium")
+IN_SHARED_BROWSER = (
+    needs_chromium,
+    pytest.mark.asyncio(loop_scope="session"),  # Playwright's objects belong to one event loop.
+    pytest.mark.usefixtures("shared_browser"),
+)
+_browsers: dict[asyncio.AbstractEventLoop, Any] = {}
 
 
 class Browsing:
@@ -132,15 +146,26 @@ class Browsing:
 
 
 @asynccontextmanager
-async def browsing(url: str, **context: Any) -> AsyncIterator[Browsing]:
-    """Nothing that went wrong in the page is left unsaid at the end."""
+async def chromium() -> AsyncIterator[Any]:
+    """Yields the browser that this event loop already has, or else a new one."""
+    loop = asyncio.get_running_loop()
+    if loop in _browsers:
+        yield _browsers[loop]
+        return
+    flags = ["--no-sandbox", "--disable-gpu", ALONE, f"--disable-features={','.join(UNUSED)}"]
     async with playwright.async_playwright() as driver:
-        browser = await driver.chromium.launch(
-            executable_path=CHROMIUM, args=["--no-sandbox", "--disable-gpu", ALONE]
-        )
-        given = {"viewport": {"width": 1200, "height": 720}, "color_scheme": "light", **context}
-        page = await (await browser.new_context(**given)).new_page()
-        found = Browsing(page, url)
+        _browsers[loop] = await driver.chromium.launch(executable_path=CHROMIUM, args=flags)
+        try:
+            yield _browsers[loop]
+        finally:
+            await _browsers.pop(loop).close()
+
+
+@asynccontextmanager
+async def browsing(url: str, **options: Any) -> AsyncIterator[Browsing]:
+    """Yields a page with empty storage and caches. Fails at the end if the page had an error."""
+    given = {"viewport": {"width": 1200, "height": 720}, "color_scheme": "light", **options}
+    async with chromium() as browser, await browser.new_context(**given) as context:
+        found = Browsing(await context.new_page(), url)
         yield found
-        await browser.close()
     assert found.faults == []

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
-from browser import browsing, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing
 
 from cluster.actors.alerts import evaluator as watch
 from cluster.history import pruning_and_merging as upkeep
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
 async def test_an_alert_is_made_and_fires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from browser import browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing, expect
 from dashboard_shop import ask
 
 from cluster import Node, Settings
@@ -18,7 +18,7 @@ from cluster.actors.services_for_api import AttemptError
 from quorate import Client
 from quorate.testing import free_port
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 CLICKS_MAX = 10
 BATCH, AT_ONCE = 5_000, 1_000

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing
 
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
 async def test_a_check_in_is_seen_with_its_state() -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from browser import browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing, expect
 from dashboard_shop import ask
 
 from quorate import Client
 from quorate.testing import local_node
 from quorate.wire.alerts import WATCHED
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 LARGE = 2**62 + 1  # JavaScript would round this number.
 

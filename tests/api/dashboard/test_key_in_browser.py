@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from browser import browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing, expect
 
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
 async def test_a_key_is_asked_for_when_it_is_needed_and_when_it_has_ended() -> None:

@@ -6,7 +6,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from browser import browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing, expect
 from dashboard_shop import application
 
 from chaos.live.processes import LocalCluster
@@ -14,7 +14,7 @@ from quorate import Client, Context, Scheduler, Worker
 from quorate.testing import local_node
 from tests.e2e.conftest import FLAGS
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 WRITTEN = (
     "10%\r100%\nit \x1b[1;31mfailed\x1b[0m twice\x1b[K\n\x1b[38;5;208morange\x1b[0m\r\n<b>end</b>"

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing
 
 from quorate import Context, Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 MARKUP = "<img src=x onerror=alert(1)>"
 
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
-from browser import browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing, expect
 
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
 async def test_jobs_are_found_by_metadata_and_cancelled_together() -> None:

@@ -10,14 +10,14 @@ from urllib.parse import quote
 
 import msgspec
 import pytest
-from browser import Browsing, browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, Browsing, browsing, expect
 from dashboard_shop import FAILURES, ask, customers, open_shop, shop_node
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 CLICKS_MAX = 10
 

@@ -8,7 +8,7 @@ from datetime import date, timedelta
 from pathlib import Path
 
 import pytest
-from browser import Browsing, browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, Browsing, browsing, expect
 from dashboard_pipeline import AFTER, FROM_LOAD, app, entries, runs, schedule
 from dashboard_shop import ask
 
@@ -16,7 +16,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
 def days(first: str, count: int) -> list[str]:

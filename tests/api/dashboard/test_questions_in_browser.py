@@ -6,7 +6,7 @@ from datetime import UTC, date, datetime
 from typing import Annotated, Any, Literal
 
 import pytest
-from browser import browsing, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing
 from msgspec import Meta, Struct
 
 from cluster.actors.alerts import question_notifier as asking
@@ -14,7 +14,7 @@ from quorate import Context, Scheduler, Worker
 from quorate.testing import local_node
 from tests.outside.receivers import Hook, receiving
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 MARKUP = "<img src=x onerror=alert(1)>"
 
 

@@ -6,12 +6,12 @@ import asyncio
 import re
 
 import pytest
-from browser import browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing, expect
 
 from quorate import Client, Context, NonRetryable, Scheduler, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 PLAN = {"text": "<img src=x onerror=alert(1)>"}
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from browser import browsing, expect, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing, expect
 
 from quorate import Client
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 PARAMETERS: dict[str, Any] = {
     "day": {"type": "date", "default": "2026-12-24"},

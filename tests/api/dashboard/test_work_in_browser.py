@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from browser import browsing, needs_chromium
+from browser import IN_SHARED_BROWSER, browsing
 from dashboard_shop import application, ask, charge, shop_node
 
 from quorate import Client, Worker
 from quorate.testing import local_node
 
-pytestmark = [pytest.mark.e2e, needs_chromium]
+pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 
 async def test_a_worker_shows_what_it_does() -> None:
