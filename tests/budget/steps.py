@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from types import CodeType, FrameType
@@ -24,8 +24,17 @@ class Steps:
     """Of this thread, inside `counting()`; frames that were entered before do not count."""
 
     def __init__(self) -> None:
-        self._by_code: Counter[CodeType] = Counter()
+        # The keys are ids, because a code object computes its hash anew for each lookup.
+        self._codes: dict[int, CodeType] = {}
+        self._counts: defaultdict[int, int] = defaultdict(int)
         self.functions = 0  # that were called
+
+    @property
+    def _by_code(self) -> Counter[CodeType]:
+        counts: Counter[CodeType] = Counter()
+        for key, count in [*self._counts.items()]:
+            counts[self._codes[key]] += count
+        return counts
 
     @property
     def total(self) -> int:
@@ -63,10 +72,11 @@ class Steps:
         if frame.f_globals.get("__name__") in LOOP:
             return None
         self.functions += 1
+        self._codes[id(frame.f_code)] = frame.f_code
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         return self._step
 
     def _step(self, frame: FrameType, event: str, argument: Any) -> Any:
         if event == "opcode":
-            self._by_code[frame.f_code] += 1
+            self._counts[id(frame.f_code)] += 1
         return self._step

@@ -57,9 +57,8 @@ sys.exit(asyncio.run(use(Path(sys.argv[1]))))
 def test_four_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     for package in ("cluster", "quorate"):
-        shutil.copytree(
-            ROOT / package, copy / package, ignore=shutil.ignore_patterns("__pycache__")
-        )
+        # The bytecode is copied too, except for files that another process is writing.
+        shutil.copytree(ROOT / package, copy / package, ignore=shutil.ignore_patterns("*.pyc.*"))
     files, lines = FILE.findall(PAGE), LINE.findall(PAGE)
     assert (len(files), len(lines)) == (4, 4)
     for name in files:
