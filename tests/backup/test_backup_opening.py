@@ -23,6 +23,8 @@ from quorate import Client
 from quorate.cli import main as quorate
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 @pytest.fixture
 def backup(tmp_path: Path) -> Path:

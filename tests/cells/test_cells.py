@@ -32,6 +32,8 @@ from quorate.errors import WorkerRefused
 from quorate.testing import free_port
 from quorate.wire.frames import SUBPROTOCOL
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 pytest.importorskip("cryptography", reason="TLS and encryption need the package cryptography")
 
 JOB = {"name": "double", "queue": "mail", "payload": {"n": 21}}

@@ -24,6 +24,8 @@ from quorate.errors import NotFound, error_from_problem
 from quorate.testing import free_port
 from quorate.wire.frames import SUBPROTOCOL
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
 SPLIT = "/v1/cells/home/split"

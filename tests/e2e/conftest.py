@@ -49,7 +49,7 @@ def pytest_runtest_makereport(
     return report
 
 
-@pytest.fixture(autouse=True, scope="session")
+@pytest.fixture(autouse=True, scope="module")
 def quick_processes(forked: None) -> None:
     """All tests of this folder start their nodes and workers as forks."""
 

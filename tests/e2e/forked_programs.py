@@ -1,105 +1,123 @@
-"""Starts the nodes and workers of tests as forks of a process that has imported everything.
+"""Starts Quorate's programs as forks of a server that has imported everything.
 
-Imports are most of the cost of a short-lived process. Programs that are not listed in `FORKED`, and
-programs behind a prefix such as `ip netns exec`, start as ordinary subprocesses. Forked nodes
-also skip the long wait for their first election; `quick_elections.py` explains how.
+Imports are most of the cost of a short-lived process. In a module that uses the fixture `forked`,
+`subprocess` and `asyncio` start the programs in `FORKED` as forks, whether the test or the code
+under test starts them. Such a fork is a real child of the test's process, so pipes, signals and
+exit codes work as usual. Its own children, and all other programs, start as new interpreters.
+
+A fork has the server's modules, hash seed and entries in /proc. Do not use the fixture to test what
+a program imports, or a variable that it reads during its imports.
+
+Forks of `node.py` skip the long wait for their first election; `quick_elections.py` explains how.
 """
 
 from __future__ import annotations
 
-import asyncio
+import ctypes
+import json
 import os
+import socket
+import subprocess
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from chaos.live.power.fork_server import Forked, ForkServer
-from chaos.live.processes import NODE, ROOT, WORKER, Child, Process, execute
+from chaos.live.power.fork_server import PR_SET_CHILD_SUBREAPER
+from chaos.live.processes import NODE, ROOT
+from quorate.executors.pool_process_handle import PROGRAM as POOL_PROCESS
+from quorate.run_installed_module import command_of
 
 PROGRAMS = ROOT / "chaos" / "live" / "programs"
 NODES = (str(NODE), str(PROGRAMS / "faulty_node.py"))
 # The beginnings of the command lines that are started as forks.
 FORKED = (
-    WORKER,
-    *((sys.executable, node) for node in NODES),
-    (sys.executable, "-m", "chaos.live.outbox.faulty_quorate"),
+    *(f"{sys.executable} {node}" for node in NODES),
+    *(f"{sys.executable} -m {package}" for package in ("quorate", "cluster", "chaos.live")),
+    f"{sys.executable} -c {POOL_PROCESS}",
+    " ".join(command_of("")),
 )
 
-T = TypeVar("T")
-Run = Callable[[Coroutine[Any, Any, T]], "asyncio.Future[T]"]
+
+def startup_variables(env: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables that take effect only when an interpreter starts."""
+    prefixes = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "SSL_", "QUORATE_SECRET_MARKER")
+    names = env.keys() - {"PYTHONPATH", "PYTHONUNBUFFERED"}  # A fork applies these two.
+    return {name: env[name] for name in names if env[name] and name.startswith(prefixes)}
 
 
-class Program:
-    """A fork, as the loop of a test sees it; the server of forks has a loop of its own."""
+class Forks:
+    """The client of `preloaded_interpreter.py`."""
 
-    def __init__(self, forked: Forked, run: Run[int]) -> None:
-        self._forked = forked
-        self._run = run
-
-    @property
-    def pid(self) -> int:
-        return self._forked.pid
-
-    @property
-    def returncode(self) -> int | None:
-        return self._forked.returncode
-
-    def send_signal(self, number: int) -> None:
-        if self.returncode is None:
-            os.kill(self.pid, number)
-
-    async def wait(self) -> int:
-        return await self._run(self._forked.wait())
-
-
-class ForkedPrograms:
-    """Starts them for all tests of this process, whatever loop they have."""
-
-    def __init__(self, server: ForkServer, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, server: socket.socket) -> None:
         self._server = server
-        self._loop = loop
+        self._lock = threading.Lock()
+        self._variables = startup_variables(os.environ)
+        self._fork_exec = subprocess._fork_exec
+        self._prctl = ctypes.CDLL(None).prctl
 
-    def _run(self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
-        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+    def _can_fork(self, argv: list[str], cwd: str, env: Mapping[str, str]) -> bool:
+        folders = (Path(cwd, each) for each in ("", *env.get("PYTHONPATH", "").split(os.pathsep)))
+        releases = (each for each in folders if (each / "quorate" / "__main__.py").exists())
+        return (
+            " ".join(argv).startswith(FORKED)
+            and startup_variables(env) == self._variables
+            and next(releases, ROOT) == ROOT
+        )
 
-    async def launch(self, argv: Sequence[str], log: Path, env: Mapping[str, str]) -> Process:
-        is_known = any(tuple(argv[: len(start)]) == start for start in FORKED)
-        if not is_known or "LD_PRELOAD" in env:
-            return await execute(argv, log, env)
+    def fork_exec(self, *arguments: Any) -> int:
+        """Replaces the function with which `subprocess.Popen` creates a process."""
+        words, _, _, kept, folder, variables, stdin, _, _, stdout, _, stderr = arguments[:12]
+        _, error_pipe, _, new_session, group, _, _, user, _, preexec_fn = arguments[12:22]
+        argv, cwd = [*map(os.fsdecode, words)], str(Path(folder or "").absolute())
+        env = dict(os.environ)
+        if variables is not None:
+            env = dict(os.fsdecode(each).split("=", 1) for each in variables)
+        if preexec_fn or user is not None or group >= 0 or not self._can_fork(argv, cwd, env):
+            return self._fork_exec(*arguments)
         if argv[1] in NODES:
-            argv = [argv[0], str(PROGRAMS / "quick_elections.py"), *argv[1:]]
-        start = self._server.start(argv, log, env, whole=False)
-        return Program(await self._run(start), self._run)
+            argv.insert(1, str(PROGRAMS / "quick_elections.py"))
+        files = {n: n if file < 0 else file for n, file in enumerate((stdin, stdout, stderr))}
+        files |= {file: file for file in kept if file != error_pipe}
+        request = json.dumps([argv, cwd, env, [*files], new_session]).encode()
+        with self._lock:
+            # The server makes the fork an orphan, which its nearest subreaper adopts.
+            self._prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+            try:
+                socket.send_fds(self._server, [request], [*files.values()])
+                return int(self._server.recv(32))
+            finally:
+                self._prctl(PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-@contextmanager
-def forked_programs() -> Iterator[ForkedPrograms]:
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever, daemon=True)
-    thread.start()
-
-    def run(work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, loop).result()
-
-    server = ForkServer({})
-    run(server.__aenter__())
-    try:
-        yield ForkedPrograms(server, loop)
-    finally:
-        run(server.__aexit__(None, None, None))
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
+SERVER = pytest.StashKey[Forks]()
 
 
-@pytest.fixture(scope="session")
-def forked(quick_starts: None) -> Iterator[None]:
-    """Makes every `LocalCluster` start its processes as forks."""
-    with pytest.MonkeyPatch.context() as patch, forked_programs() as programs:
-        patch.setattr(Child, "launch", staticmethod(programs.launch))
+def start_server(config: pytest.Config) -> Forks:
+    """Starts a server that lasts until pytest exits, and waits for its imports."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    argv = [sys.executable, "-m", "tests.e2e.preloaded_interpreter"]
+    with theirs:
+        server = subprocess.Popen(argv, stdin=theirs, cwd=ROOT, env=os.environ | {"PYTHONPATH": ""})
+    config.add_cleanup(server.wait)
+    config.add_cleanup(server.kill)
+    config.add_cleanup(ours.close)
+    assert ours.recv(32) == b"ready"
+    return Forks(ours)
+
+
+@pytest.fixture(scope="module")
+def forked(quick_starts: None, pytestconfig: pytest.Config) -> Iterator[None]:
+    """Starts Quorate's programs as forks, until the last test of the module has ended."""
+    if sys.platform != "linux":
+        yield
+        return
+    if SERVER not in pytestconfig.stash:
+        pytestconfig.stash[SERVER] = start_server(pytestconfig)
+    fork_exec = pytestconfig.stash[SERVER].fork_exec
+    with patch.multiple(subprocess, _fork_exec=fork_exec, _USE_POSIX_SPAWN=False):
         yield

@@ -44,6 +44,8 @@ from quorate.errors import Conflict
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 TENANT_KEY = f"default={'ab' * 32}\n"
 
 

@@ -29,6 +29,8 @@ from quorate.clients.client import Client
 from quorate.testing import local_node
 from quorate.wire.parsing.app_release_label import RELEASE
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 STORY = [
     (0, limited("bob", 50)),
     (60, signed("eve", SetControl("queue", "other", True))),

@@ -18,6 +18,8 @@ from cluster.machine.shared_value_types import JobSpec
 from quorate.cli import main as quorate
 from quorate.testing import check_incident
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 SECRET = b'{"to":"Grace.Hopper","n":1947}'
 STORY = [
     (0, limited("bob", 50)),

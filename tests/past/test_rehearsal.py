@@ -37,6 +37,8 @@ from quorate.testing import local_node
 from quorate.wire.archived_log_format import MAGIC, record
 from tests.backup.backup_rig import write_backup
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 STORY = [(0, limited("bob", 50)), (60, submitted(30)), (120, limited("ann", 5))]
 
 

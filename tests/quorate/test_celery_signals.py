@@ -18,7 +18,7 @@ import pytest
 
 from quorate import SyncClient
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("forked")]
 PROJECT = "celery_signals_project"
 SECONDS = 90  # that nothing needs
 WORKERS = {

@@ -22,6 +22,8 @@ from quorate.contrib.drill.runner import run
 from quorate.contrib.drill.step import DrillError, Step
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 
 class Saving(RestoreDrill):
     """As far as the file."""

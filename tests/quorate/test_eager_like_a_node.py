@@ -41,6 +41,8 @@ from quorate.errors import (
 )
 from quorate.testing import eager, local_node, submitted
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 NO_PAUSE: Any = {"strategy": "fixed", "base_seconds": 0.001}
 
 

@@ -41,6 +41,8 @@ from quorate.clients.sync import SyncClient
 from quorate.testing import local_node
 from quorate.worker.large_output_store import StoreOutage
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 MIB = 1 << 20
 
 

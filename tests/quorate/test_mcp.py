@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,7 +16,7 @@ from quorate.contrib.mcp.mcp_tools import TOOLS
 from quorate.testing import local_node
 
 mcp = pytest.importorskip("mcp")
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("forked")]
 
 
 @asynccontextmanager
@@ -23,7 +24,7 @@ async def assistant(url: str, *flags: str) -> AsyncIterator[Any]:
     from mcp.client.stdio import stdio_client
 
     command = ["-m", "quorate", "mcp", "--nodes", url, *flags]
-    server = mcp.StdioServerParameters(command=sys.executable, args=command)
+    server = mcp.StdioServerParameters(command=sys.executable, args=command, env=dict(os.environ))
     async with stdio_client(server) as streams, mcp.ClientSession(*streams) as session:
         await session.initialize()
         yield session

@@ -13,6 +13,8 @@ from quorate import Context, JobFailed, Restart, Scheduler, SyncContext, Worker
 from quorate.application.durable import stream_chunks as sending
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 app = Scheduler()
 LONG = "x" * 100
 

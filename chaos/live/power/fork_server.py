@@ -28,9 +28,13 @@ from chaos.live.processes import ROOT
 IMPORTED = (
     *("cluster.main", "cluster.backup.restore", "quorate.cli.command_line"),
     *("quorate.cli.processes.worker", "quorate.worker", "chaos.live.programs.tasks"),
+    *("encodings.idna", "importlib.metadata", "importlib.resources", "croniter", "uvloop"),
 )
 # Nodes and workers import most modules of these packages on first use.
-IMPORTED_PACKAGES = ("cluster.api", "quorate.application", "quorate.clients", "quorate.wire")
+IMPORTED_PACKAGES = (
+    *("cluster.api", "cluster.insight", "quorate.application", "quorate.clients", "quorate.wire"),
+    "quorate.worker",
+)
 
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 
@@ -132,17 +136,23 @@ class ForkServer:
                 begun.set_exception(RuntimeError("the process that starts nodes has ended"))
 
 
-def _serve() -> None:
-    """Takes orders from the standard input until that ends."""
+def preload() -> None:
+    """Imports the modules of nodes, workers and the command line, so that forks need not."""
     gc.disable()
-    for name in IMPORTED:
-        importlib.import_module(name)
+    names = [*IMPORTED]
     for name in IMPORTED_PACKAGES:
-        for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
-            with contextlib.suppress(ImportError):  # It needs an optional package.
-                importlib.import_module(module.name)
+        found = pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}.")
+        names += [module.name for module in found if not module.name.endswith("__main__")]
+    for name in names:
+        with contextlib.suppress(ImportError):  # It needs an optional package.
+            importlib.import_module(name)
     gc.freeze()  # A collection in a fork would copy every page that holds these objects.
     gc.enable()
+
+
+def _serve() -> None:
+    """Takes orders from the standard input until that ends."""
+    preload()
     # Orphans become children of this process, so that it learns of their end.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     reader, writer = os.pipe()

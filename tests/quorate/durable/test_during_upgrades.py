@@ -13,6 +13,8 @@ from quorate.testing import free_port, local_node
 from quorate.worker import Worker
 from quorate.worker import step_store as steps
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 app = Scheduler()
 
 

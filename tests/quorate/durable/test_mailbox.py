@@ -35,6 +35,8 @@ from quorate.application.durable.step_store_interface import Store, SuspendTimeo
 from quorate.cli.command_line import run
 from quorate.testing import ContextStub, eager, local_node, run_task, survives_interruptions
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 app = Scheduler()
 
 

@@ -22,6 +22,8 @@ from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 IN_PROCESS = """
 import os
 from quorate import BeginAgain, Context, Scheduler, SyncContext, current

@@ -26,6 +26,8 @@ from quorate.testing import local_node, simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from quorate.testing.simulation.time_and_fault_control import World
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 JOBS = 25  # in one world
 FAULTS = ("kill", "kill", "deploy", "deploy", "stall", "stall", "kill_leader")
 STORM_SECONDS = 40.0
