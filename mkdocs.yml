@@ -40,7 +40,8 @@ extra_javascript: [site.js]
 markdown_extensions:
   - tables
   - sane_lists  # Otherwise numbered steps that follow a bulleted list become bullets.
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      use_pygments: !ENV [DOCS_HIGHLIGHT, true]  # Colours take a quarter of the build time.
   - pymdownx.superfences
   - toc:
       permalink: true

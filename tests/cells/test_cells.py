@@ -6,10 +6,7 @@ import asyncio
 import hashlib
 import hmac
 import json
-import os
 import re
-import sys
-from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -31,6 +28,7 @@ from quorate.clients.connection import member_discovery
 from quorate.errors import WorkerRefused
 from quorate.testing import free_port
 from quorate.wire.frames import SUBPROTOCOL
+from tests.e2e.drills import passed_drill
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -399,16 +397,11 @@ async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
     ],
 )
 async def test_the_backup_drill_restores_one_cell_and_leaves_the_others_alone(
-    plain: Cells, cell: str, via: str, flags: tuple[str, ...]
+    plain: Cells, cell: str, via: str, flags: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await plain.must("home", "POST", "/v1/jobs", JOB, await plain.tenant("red", cell))
-    argv = ["-m", "quorate", "drill", "backup", "--jobs", "10", "--nodes", plain.url(via), *flags]
-    drill = await asyncio.create_subprocess_exec(
-        sys.executable, *argv, env={**os.environ, "QUORATE_KEY": ADMIN}, stdout=PIPE, stderr=PIPE
-    )
-    printed, progress = await drill.communicate()
-    assert drill.returncode == 0, progress.decode()
-    report = json.loads(printed)
+    monkeypatch.setenv("QUORATE_KEY", ADMIN)
+    report = await passed_drill("backup", "--jobs", "10", "--nodes", plain.url(via), *flags)
     assert f"This drill covers only the cell {cell}." in report["notes"]
     found = {each["name"]: each["found"] for each in report["criteria"]}
     assert found["random jobs, restored"] == "1 equal"

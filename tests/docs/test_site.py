@@ -16,6 +16,7 @@ import quorate
 from cluster.api.errors import KINDS
 from quorate.cli.command_line import COMMANDS
 from quorate.node import Settings
+from tests.nightly import first
 
 ROOT = Path(__file__).parents[2]
 
@@ -63,14 +64,15 @@ def test_every_list_item_is_rendered_in_its_kind_of_list(monkeypatch: pytest.Mon
 
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
-def test_the_site_builds(tmp_path: Path) -> None:
+@pytest.mark.parametrize("colours", first(1, ["false", "true"]))
+def test_the_site_builds(tmp_path: Path, colours: str) -> None:
     for package in ("material", "mkdocstrings"):
         pytest.importorskip(package, reason="install the dependency group `docs`")
     environment = {name: value for name, value in os.environ.items() if "QUORATE_" not in name}
     built = subprocess.run(
         [sys.executable, "-m", "mkdocs", "build", "--site-dir", tmp_path],
         cwd=ROOT,
-        env={**environment, "DOCS_LINE_LENGTH": "100000"},
+        env={**environment, "DOCS_LINE_LENGTH": "100000", "DOCS_HIGHLIGHT": colours},
         capture_output=True,
         text=True,
         check=False,

@@ -1,9 +1,10 @@
-"""Starts Quorate's programs as forks of a server that has imported everything.
+"""Starts Python programs as forks of a server that has imported Quorate.
 
 Imports are most of the cost of a short-lived process. In a module that uses the fixture `forked`,
-`subprocess` and `asyncio` start the programs in `FORKED` as forks, whether the test or the code
-under test starts them. Such a fork is a real child of the test's process, so pipes, signals and
-exit codes work as usual. Its own children, and all other programs, start as new interpreters.
+`subprocess` and `asyncio` start `sys.executable` as a fork, whether the test or the code under test
+asks for it. Such a fork is a real child of the test's process, so pipes, signals and exit codes
+work as usual. Its own children start as new interpreters. So does a program that needs other
+interpreter options or another release of Quorate.
 
 A fork has the server's modules, hash seed and entries in /proc. Do not use the fixture to test what
 a program imports, or a variable that it reads during its imports.
@@ -29,18 +30,9 @@ import pytest
 
 from chaos.live.power.fork_server import PR_SET_CHILD_SUBREAPER
 from chaos.live.processes import NODE, ROOT
-from quorate.executors.pool_process_handle import PROGRAM as POOL_PROCESS
-from quorate.run_installed_module import command_of
 
 PROGRAMS = ROOT / "chaos" / "live" / "programs"
 NODES = (str(NODE), str(PROGRAMS / "faulty_node.py"))
-# The beginnings of the command lines that are started as forks.
-FORKED = (
-    *(f"{sys.executable} {node}" for node in NODES),
-    *(f"{sys.executable} -m {package}" for package in ("quorate", "cluster", "chaos.live")),
-    f"{sys.executable} -c {POOL_PROCESS}",
-    " ".join(command_of("")),
-)
 
 
 def startup_variables(env: Mapping[str, str]) -> dict[str, str]:
@@ -61,13 +53,18 @@ class Forks:
         self._prctl = ctypes.CDLL(None).prctl
 
     def _can_fork(self, argv: list[str], cwd: str, env: Mapping[str, str]) -> bool:
-        folders = (Path(cwd, each) for each in ("", *env.get("PYTHONPATH", "").split(os.pathsep)))
+        match argv:
+            case [sys.executable, "-c" | "-m", *_]:
+                first = cwd
+            case [sys.executable, "-P", script, *_] | [sys.executable, script, *_] if (
+                script.endswith(".py")
+            ):
+                first = str(Path(script).parent)
+            case _:
+                return False
+        folders = (Path(cwd, each) for each in (first, *env.get("PYTHONPATH", "").split(":")))
         releases = (each for each in folders if (each / "quorate" / "__main__.py").exists())
-        return (
-            " ".join(argv).startswith(FORKED)
-            and startup_variables(env) == self._variables
-            and next(releases, ROOT) == ROOT
-        )
+        return next(releases, ROOT) == ROOT and startup_variables(env) == self._variables
 
     def fork_exec(self, *arguments: Any) -> int:
         """Replaces the function with which `subprocess.Popen` creates a process."""
@@ -112,7 +109,7 @@ def start_server(config: pytest.Config) -> Forks:
 
 @pytest.fixture(scope="module")
 def forked(quick_starts: None, pytestconfig: pytest.Config) -> Iterator[None]:
-    """Starts Quorate's programs as forks, until the last test of the module has ended."""
+    """Starts Python programs as forks, until the last test of the module has ended."""
     if sys.platform != "linux":
         yield
         return

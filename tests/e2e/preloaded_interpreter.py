@@ -14,6 +14,7 @@ import socket
 import sys
 import tempfile
 from pathlib import Path
+from types import ModuleType
 
 from chaos.live.power.fork_server import preload
 
@@ -72,13 +73,16 @@ def run(argv: list[str], cwd: str, env: dict[str, str]) -> None:
         case ["-c", code, *arguments]:
             sys.argv = ["-c", *arguments]
             sys.path.insert(0, "")
-            exec(code, {"__name__": "__main__"})
+            sys.modules["__main__"] = main = ModuleType("__main__")
+            exec(code, vars(main))
         case ["-m", module, *arguments]:
             sys.argv = [module, *arguments]
             sys.path.insert(0, cwd)
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         case ["-P", script, *arguments] | [script, *arguments]:
             sys.argv = [script, *arguments]
+            if argv[1] != "-P":
+                sys.path.insert(0, str(Path(script).resolve().parent))
             runpy.run_path(script, run_name="__main__")
 
 

@@ -5,31 +5,24 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from quorate import Client, JobRequest
 from quorate.testing import local_node
 from tests.e2e.conftest import quorate
+from tests.e2e.drills import passed_drill
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 ROOT = Path(__file__).parents[2]
 
 
-async def drill(*arguments: str) -> dict[str, Any]:
-    """Runs one that passes; its report."""
-    told: dict[str, Any] = json.loads(await quorate("drill", *arguments))
-    assert (told["verdict"], told["rpo_jobs"]) == ("PASS", 0)
-    return told
-
-
 async def test_the_loss_of_a_worker_is_rehearsed_and_nothing_stays(tmp_path: Path) -> None:
     async with local_node(worker_reconnect_grace_seconds=0.2) as url, Client(url) as client:
         others = [await client.submit("nobody", n) for n in range(20)]
-        told = await drill(
-            "worker-loss", "--nodes", url, "--jobs", "200", "--report", str(tmp_path)
-        )
+        flags = ("--nodes", url, "--jobs", "200", "--report", str(tmp_path))
+        told = json.loads(await quorate("drill", "worker-loss", *flags))
+        assert (told["verdict"], told["rpo_jobs"]) == ("PASS", 0)
         criteria = {c["name"]: c for c in told["criteria"]}
         assert criteria["attempts of the dead worker's jobs"]["found"] == "2"
         assert criteria["test jobs"]["found"].startswith("200 of 200 ")
@@ -56,7 +49,7 @@ async def test_a_backup_of_a_busy_cluster_passes() -> None:
     async with local_node() as url, Client(url) as client:
         load = asyncio.create_task(come_and_go(client))
         try:
-            await drill("backup", "--nodes", url, "--jobs", "100")
+            await passed_drill("backup", "--nodes", url, "--jobs", "100")
             assert not load.done()
         finally:
             load.cancel()

@@ -8,18 +8,17 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from chaos.live import demo
 from chaos.live.processes import ROOT, Child, LocalCluster, free_ports
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
 
-async def test_the_demo_holds_all_its_checks(tmp_path: Path) -> None:
-    demo = Child(
-        "demo", [sys.executable, "-m", "chaos.live.demo", str(tmp_path / "d")], tmp_path, {}
-    )
-    await demo.start()
-    code = await demo.wait()
-    story = demo.log_text()
+async def test_the_demo_holds_all_its_checks(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code = await demo.run(tmp_path / "d")
+    story = capsys.readouterr().out
     assert code == 0, story
     assert "Every check held" in story
     assert "NOT" not in story

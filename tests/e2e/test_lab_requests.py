@@ -60,7 +60,7 @@ class Shell:
 
     async def becomes(self, job_id: str, *statuses: str, attempt: int = 0) -> Any:
         async def reached() -> bool:
-            job = await self.job(job_id)
+            job = await self.cluster.get(f"/jobs/{job_id}")
             return job["status"] in statuses and job["attempt"] >= attempt
 
         await self.cluster.until(reached, f"job {job_id} to be {statuses}", 120)

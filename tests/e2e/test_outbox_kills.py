@@ -10,13 +10,14 @@ from chaos.live.databases import PostgreSQL
 from chaos.live.outbox.courses import LEAVING, relays_die
 from chaos.live.outbox.world import Size, play
 from tests.databases import skip_without
+from tests.nightly import first
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 SIZE = Size(transactions=200, rate=0, nodes=1, applications=1)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+@pytest.mark.parametrize("kind", first(1, ["sqlite", "postgresql"]))
 async def test_each_committed_order_has_its_jobs_once(kind: str, tmp_path: Path) -> None:
     for package in ("sqlalchemy", "aiosqlite" if kind == "sqlite" else "asyncpg"):
         pytest.importorskip(package)

@@ -26,6 +26,7 @@ SCENARIO = Scenario(
 SEED = 1  # the leader is cut off, then a worker stalls
 
 
+@pytest.mark.nightly
 async def test_promises_hold_while_leaders_are_cut_off_and_workers_stall(tmp_path: Path) -> None:
     verdict = await run(SCENARIO, SEED, 3.0, tmp_path)
     assert verdict.faults == [], str(verdict)

@@ -11,11 +11,12 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
+from tests import nightly
 from tests.e2e.conftest import FLAGS, TASKS, insist
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
-TRANSFERS = 6
+TRANSFERS = nightly.size(3, 6)
 CLIENTS = 8
 
 

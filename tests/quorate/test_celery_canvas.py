@@ -30,12 +30,15 @@ from quorate.contrib.celery.exceptions import TimeLimitExceeded
 from quorate.contrib.celery.worker_setup import equip
 from quorate.errors import AccessDenied, QueueFull
 from quorate.testing import SubmittedJobs, eager, local_node
+from tests.nightly import first
+
+pytestmark = pytest.mark.usefixtures("forked")
 
 SECONDS = programs.SECONDS
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("library", ["quorate.celery", "celery"])
+@pytest.mark.parametrize("library", first(1, ["quorate.celery", "celery"]))
 def test_programs_have_the_same_outcomes(library: str, quorate_node: str) -> None:
     pytest.importorskip(library)
     command = [sys.executable, str(Path(programs.__file__)), library]

@@ -27,6 +27,8 @@ WORKERS = {
     "quorate-worker": ["quorate", "worker", f"{PROJECT}:app"],
     "manage-py": ["django", "quorate_worker", f"--settings={PROJECT}"],
 }
+# These cases check that the expectations are true of Celery itself.
+REAL_CELERY = pytest.param("celery", marks=pytest.mark.nightly)
 START = [
     *("celeryd_init", "worker_init", "after_setup_logger", "after_setup_task_logger"),
     "celeryd_after_setup",
@@ -84,7 +86,7 @@ def site(tmp_path: Path, quorate_node: str) -> Iterator[Site]:
                 client.schedules.delete(schedule.schedule_id)
 
 
-@pytest.mark.parametrize("way", WORKERS)
+@pytest.mark.parametrize("way", ["celery-line", "quorate-worker", "manage-py", REAL_CELERY])
 def test_every_worker_sends_the_same_signals(way: str, site: Site) -> None:
     pytest.importorskip({"celery": "celery", "manage-py": "django"}.get(way, "quorate"))
     has_beat = way.startswith("celery")
@@ -144,7 +146,7 @@ def start_worker(site: Site, way: str, *flags: str) -> None:
     site.wait_for("worker_ready")
 
 
-@pytest.mark.parametrize("way", ["celery", "celery-line"])
+@pytest.mark.parametrize("way", ["celery-line", REAL_CELERY])
 def test_a_request_has_only_the_time_limits_of_its_sender(way: str, site: Site) -> None:
     start_worker(site, way, "--time-limit", "88", "--soft-time-limit", "77")
     site.run(
@@ -159,7 +161,7 @@ wait_for("limits", 3)
     assert seen == {"setting": [70, None], "call": [60, 50], "child": [None, None]}
 
 
-@pytest.mark.parametrize("way", ["celery", "celery-line"])
+@pytest.mark.parametrize("way", ["celery-line", REAL_CELERY])
 def test_inspection_replies_have_the_fields_of_celery(way: str, site: Site) -> None:
     kombu, queue = pytest.importorskip("kombu"), site.folder.name
     start_worker(site, way, "-n", "inspected@host")

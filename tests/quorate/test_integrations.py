@@ -29,6 +29,8 @@ from quorate.testing import ContextStub, eager, local_node, run_task
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 from quorate.wire.parsing.trace_context_in_payload import split_origin, with_origin
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 HERE = Path(__file__).parent
 PARENT = "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-01"
 

@@ -64,7 +64,11 @@ def test_the_small_services_pass_their_tests(tmp_path: Path) -> None:
         compile(text, name, "exec")
         (tmp_path / f"{name}.py").write_text(text, encoding="utf-8")
     paths = f"{tmp_path}{os.pathsep}{ROOT}"
-    env = {**os.environ, "PYTHONPATH": paths, "PYTEST_ADDOPTS": "-q -p no:cacheprovider"}
+    env = {
+        **os.environ,
+        "PYTHONPATH": paths,
+        "PYTEST_ADDOPTS": "-q -p no:cacheprovider -p no:schemathesis",
+    }
     options = ("--rootdir", ".", "-o", "asyncio_default_fixture_loop_scope=function")
     command = [sys.executable, "-m", "pytest", *options, "."]
     done = subprocess.run(

@@ -147,6 +147,7 @@ def preload() -> None:
         with contextlib.suppress(ImportError):  # It needs an optional package.
             importlib.import_module(name)
     gc.freeze()  # A collection in a fork would copy every page that holds these objects.
+    gc.unfreeze = lambda: None  # A node would unfreeze and collect them when it starts.
     gc.enable()
 
 

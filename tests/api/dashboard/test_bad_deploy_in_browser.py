@@ -15,13 +15,16 @@ from dashboard_shop import ask
 
 from cluster import Node, Settings
 from cluster.actors.services_for_api import AttemptError
+from cluster.api.jobs.dead_letters import dead_letter_routes
 from quorate import Client
 from quorate.testing import free_port
+from tests import nightly
 
 pytestmark = [pytest.mark.e2e, *IN_SHARED_BROWSER]
 
 CLICKS_MAX = 10
 BATCH, AT_ONCE = 5_000, 1_000
+DIVISOR = nightly.size(10, 1)  # It divides the numbers of jobs.
 CAUSES = {
     "CardUnknown": (25_000, {"card": "vsa"}, "order {}: there is no card called vsa"),
     "BankTimeout": (10_000, {"card": "visa"}, "bank-{}.example did not answer within 30.0 s"),
@@ -41,7 +44,7 @@ def orders() -> list[dict[str, Any]]:
     return [
         {"name": "charge", "max_retries": 0, "payload": {"order": order, "by": cause, **fields}}
         for cause, (count, fields, _) in CAUSES.items()
-        for order in range(count)
+        for order in range(count // DIVISOR)
     ]
 
 
@@ -63,7 +66,14 @@ async def fail_all(node: Node, client: Client, count: int) -> None:
         count -= len(jobs)
 
 
-async def test_one_cause_of_many_is_found_mended_and_replayed(tmp_path: Path) -> None:
+async def test_one_cause_of_many_is_found_mended_and_replayed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # At either size, the replay takes more than one request.
+    monkeypatch.setattr(
+        dead_letter_routes, "IDS_MAX", nightly.size(2_000, dead_letter_routes.IDS_MAX)
+    )
+    fixed, others = 25_000 // DIVISOR, 15_000 // DIVISOR
     async with node_of(tmp_path) as (node, url), Client([url]) as client:
         every = orders()
         for at in range(0, len(every), BATCH):
@@ -72,18 +82,18 @@ async def test_one_cause_of_many_is_found_mended_and_replayed(tmp_path: Path) ->
         async with browsing(url) as at:
             await at.open()
             await at.click("Failures", "link")
-            await at.sees("40,000 jobs failed permanently, from 3 causes.")
+            await at.sees(f"{fixed + others:,} jobs failed permanently, from 3 causes.")
             await at.click("CardUnknown", "row")
-            await at.click("Fix and replay 25,000 jobs")
+            await at.click(f"Fix and replay {fixed:,} jobs")
             payload = at.page.locator("textarea")
             await expect(payload).to_have_value(re.compile("vsa"))
             await payload.fill((await payload.input_value()).replace("vsa", "visa"))
             await at.sees('card: "visa"')
-            await at.click("Replay 25,000 jobs")
-            await at.sees("15,000 jobs failed permanently, from 2 causes.")
+            await at.click(f"Replay {fixed:,} jobs")
+            await at.sees(f"{others:,} jobs failed permanently, from 2 causes.")
             assert at.clicks <= CLICKS_MAX
         counts = msgspec.json.decode((await client.transport.request("GET", "/v1/jobs/count")).body)
-        assert counts["pending"] + counts["running"] == 25_000
+        assert counts["pending"] + counts["running"] == fixed
         page = await client.transport.request("GET", "/v1/jobs?status=pending&limit=1")
         (mended,) = msgspec.json.decode(page.body)["items"]
         assert mended["payload"]["card"] == "visa" and mended["payload"]["by"] == "CardUnknown"

@@ -19,6 +19,8 @@ from quorate.contrib.engines.containers.task_payload import ContainerRules
 from quorate.executors import Tools, executors_for
 from quorate.testing import ContextStub, run_task
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 RULES = ContainerRules(("shop:*",))
 
 

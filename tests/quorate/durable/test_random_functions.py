@@ -25,6 +25,7 @@ from quorate import QuorateError, Worker
 from quorate.testing import local_node, simulated
 from quorate.testing.simulation.process_task_tracking import PROCESS
 from quorate.testing.simulation.time_and_fault_control import World
+from tests.nightly import first
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -143,7 +144,7 @@ async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
     return report and f"seed {seed}:\n{report}"
 
 
-@pytest.mark.parametrize("seed", [0, 1, 1197])
+@pytest.mark.parametrize("seed", first(2, [1197, 0, 1]))
 async def test_random_functions_under_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await run_world(seed, monkeypatch) == ""
 
