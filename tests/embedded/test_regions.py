@@ -457,7 +457,7 @@ def test_a_workflow_that_no_request_describes_is_not_exported() -> None:
     step = StepPlan("a", JobSpec("t"), (b"1",))
     branch = replace(step, id="b", after=(Edge(0, when=Condition("/total", ">", 0)),))
     assert request_of(SubmitWorkflow("flow", (step, branch)), bytes) is not None
-    assert request_of(SubmitWorkflow("flow", (replace(step, told_at=(3,)),)), bytes) is None
+    assert request_of(SubmitWorkflow("flow", (replace(step, awaited_counts=(3,)),)), bytes) is None
 
 
 async def test_a_failover_a_switchover_and_the_lifting_of_an_expired_lease_are_audited(
