@@ -15,6 +15,8 @@ from quorate import Batch, Client, Scheduler, Worker
 from quorate.executors import cpu_and_memory_metering as measuring
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 app = Scheduler()
 BUSY_SECONDS = 0.02
 HELD_BYTES = 64 << 20
