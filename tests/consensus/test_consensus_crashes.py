@@ -16,9 +16,10 @@ from chaos.sim.disk import Everything, Fate, MemoryStorage, Nothing, Whims
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.log import records
 from cluster.consensus.log.file_system_interface import make_folders
+from tests import nightly
 
 Script = Callable[[Rig], None]
-WHIMS = 6
+WHIMS = nightly.size(3, 6)
 
 
 def first_start(rig: Rig) -> None:

@@ -29,6 +29,8 @@ from quorate.testing import free_port, local_node
 from quorate.utils import stop_signals
 from quorate.utils.stop_signals import listen
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 ROOT = Path(__file__).parents[2]
 
 

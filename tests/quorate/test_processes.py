@@ -26,6 +26,8 @@ from quorate.executors.pool_process_handle import PROGRAM
 from quorate.executors.process_child import Process
 from quorate.executors.process_function import ProcessFunction
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 ROOT = Path(__file__).parents[2]
 MODULE = """
 import ctypes, os, threading, time

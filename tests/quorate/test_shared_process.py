@@ -15,6 +15,8 @@ from quorate.executors import BUILT_IN, Tools
 from quorate.executors.command import CommandFailed
 from quorate.testing import ContextStub
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 APP = """
 import asyncio, atexit, os, signal, sys, threading, time
 from quorate import Scheduler

@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 from observed_nodes import ObservedNode, StartProcess, ended
 
+pytestmark = pytest.mark.usefixtures("forked")
+
 APP = """
 import multiprocessing, os, re, time
 from quorate import Scheduler

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.world import run_seed
+from tests import nightly
 
 
-@pytest.mark.parametrize("seed", range(1, 5))
+@pytest.mark.parametrize("seed", nightly.first(2, range(1, 5)))
 def test_workflows_end_whatever_becomes_of_leaders_and_workers(seed: int) -> None:
     report = run_seed(seed, 0.5, flows=True)
     assert not report.failures, report.failures[:3]

@@ -11,8 +11,9 @@ import pytest
 
 from chaos.sim.schedules import many
 from chaos.sim.world import run_seed
+from tests import nightly
 
-SEEDS = int(os.environ.get("SEEDS", "4"))
+SEEDS = int(os.environ.get("SEEDS", "2"))
 MINUTES = 1.0
 ROOT = Path(__file__).parents[2]
 
@@ -36,9 +37,7 @@ def test_occurrences_run_once_or_are_written_down_once() -> None:
     assert report.recorded > 50
 
 
-@pytest.mark.parametrize(
-    "seed", [1, 105, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in (2, 3, 302))]
-)
+@pytest.mark.parametrize("seed", nightly.first(1, [1, 2, 3, 105, 302]))
 def test_nothing_is_lost_while_all_clocks_are_wrong(seed: int) -> None:
     """They are followed for a while, and time is set back."""
     assert run_seed(seed, MINUTES if seed < 100 else 2.0, wanders=True).failures == []

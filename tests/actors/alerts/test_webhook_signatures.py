@@ -35,7 +35,9 @@ def signed(key: bytes, content: bytes) -> str:
 
 def test_a_message_has_the_time_of_what_it_tells_however_late_it_is_sent() -> None:
     """The header has that of the try."""
-    told = Incident(1, "a", "", "t", began_ms=1_000, fired_ms=2_000, told_ms=3_000, over_ms=4_000)
+    told = Incident(
+        1, "a", "", "t", began_ms=1_000, fired_ms=2_000, notified_ms=3_000, over_ms=4_000
+    )
     for event, second in {"firing": 2, "reminder": 3, "over": 4, "test": 9}.items():
         message = TOLD._replace(event=event, incident=told)
         request = request_of(Channel("ops", "webhook", "http://a"), message, 9_000)

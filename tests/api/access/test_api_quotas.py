@@ -71,7 +71,7 @@ async def test_quotas_hold_for_what_arrives_together(
 ) -> None:
     """Nothing of it is in the state yet when the last one asks for room."""
     await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 2, "schedules": 2})
-    asked = {"pending": asyncio.Queue[str](), "scheduled": asyncio.Queue[str]()}
+    asked = {"pending": asyncio.Queue[str](), "count_schedules": asyncio.Queue[str]()}
 
     def note(name: str) -> None:
         count = getattr(quota_enforcement, name)
@@ -85,7 +85,7 @@ async def test_quotas_hold_for_what_arrives_together(
     every = {"name": "t", "every_seconds": 60}
     jobs = [("POST", "/v1/jobs", {"name": "t"})] * 5
     schedules = [("PUT", f"/v1/schedules/a{n}", every) for n in range(5)]
-    for name, sent in (("pending", jobs), ("scheduled", schedules)):
+    for name, sent in (("pending", jobs), ("count_schedules", schedules)):
         note(name)
         tenants.api.node.log.held = True
         answers = [asyncio.create_task(tenants("red", *each)) for each in sent]
