@@ -48,7 +48,7 @@ PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest --hypothesis-profile=ci
 
 # The suite is divided into parts, so that each process imports only its own tests. The longest parts
 # come first, and `rest` has every test that no other part names. `make test-api` runs one part.
-TEST_PARTS = e2e sdk api rest conformance dashboard features cluster consensus machine
+TEST_PARTS = e2e sdk api rest conformance dashboard features cluster machine consensus sim
 TESTS_e2e = tests/e2e
 TESTS_sdk = $(wildcard tests/quorate/test_*.py)
 TESTS_features = $(filter-out %__pycache__,$(patsubst %/.,%,$(wildcard tests/quorate/*/.)))
@@ -56,13 +56,15 @@ TESTS_api = tests/api --ignore=tests/api/dashboard
 TESTS_dashboard = tests/api/dashboard
 TESTS_conformance = tests/conformance tests/contract
 TESTS_cluster = tests/embedded tests/cells tests/backup
-TESTS_consensus = tests/consensus tests/sim
+TESTS_consensus = tests/consensus
+TESTS_sim = tests/sim
 TESTS_machine = tests/machine tests/actors
 NAMED = $(filter tests/%,$(foreach part,$(filter-out rest,$(TEST_PARTS)),$(TESTS_$(part))))
 TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
 
 # How many parts run side by side. It exceeds the number of cores, because many tests wait for timers.
 PARTS ?= 4
+IN_TWO_PROCESSES = e2e sdk
 SIDE_BY_SIDE = --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync)
 
 test: style  ## make check, and all tests except those of make nightly
@@ -70,10 +72,10 @@ test: style  ## make check, and all tests except those of make nightly
 	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(TEST_PARTS)) check
 
 test-%: setup
-	@echo "make $@"; $(PYTEST) -m "not nightly" $(if $(filter e2e sdk,$*),-n 2 --dist loadfile) $(TESTS_$*)
+	@echo "make $@"; $(PYTEST) -m "not nightly" $(if $(filter $(IN_TWO_PROCESSES),$*),-n 2 --dist loadfile) $(TESTS_$*)
 
 quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in under three minutes
-	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus
+	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus IN_TWO_PROCESSES=api
 
 room: setup  ## the tests of one subject in every layer, in one process each: make room ROOM=queues
 	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))

@@ -47,7 +47,8 @@ class Connection(asyncio.Protocol):
     def leads_to(self, sink: object) -> bool:
         """Returns whether the registry's sink is the other end of this connection."""
         return (
-            isinstance(sink, stream.WorkerConnection) and sink._outbox._transport is self.line.other
+            isinstance(sink, stream.WorkerConnection)
+            and sink._send_queue._transport is self.line.other
         )
 
     def send(self, frame: tuple[Any, ...]) -> None:

@@ -276,13 +276,13 @@ class Task(Undoable, Generic[R]):
             PayloadInvalid: The function does not accept the arguments. Nothing was submitted.
         """
         outbox = self._take_outbox(kwargs, self.signature().names)
-        return await self._submitted(self._call(args, kwargs), outbox)
+        return await self._submit_request(self._call(args, kwargs), outbox)
 
     async def submit_whole(self, payload: Any, options: dict[str, Any]) -> Handle[R]:
         """Submits a job like `submit`, but takes the whole payload instead of separate
         arguments."""
         outbox = self._take_outbox(options)
-        return await self._submitted(self.request(payload, options), outbox)
+        return await self._submit_request(self.request(payload, options), outbox)
 
     def _take_outbox(self, options: dict[str, Any], names: Sequence[str] = ()) -> Any:
         """Pops the `outbox` option, unless the function has a parameter with that name. Returns
@@ -291,7 +291,7 @@ class Task(Undoable, Generic[R]):
         found = self.outbox if given is None else given
         return found if self.app.client.has_outbox else None
 
-    async def _submitted(self, request: JobRequest, outbox: Any) -> Handle[R]:
+    async def _submit_request(self, request: JobRequest, outbox: Any) -> Handle[R]:
         if outbox is not None:
             return (await submit_to_outbox((request,), outbox))[0]
         handle = await self.app.client.submit_request(request)

@@ -41,7 +41,7 @@ class OutcomeReporter:
     """Reports the outcomes of attempts to the report queue, the log and the watchers."""
 
     def __init__(self, outbox: ReportQueue) -> None:
-        self._outbox = outbox
+        self._reports = outbox
 
     def settle(
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None
@@ -58,15 +58,15 @@ class OutcomeReporter:
                 run.definition.name,
                 error,
             )
-            self._outbox.released(run.key)
+            self._reports.released(run.key)
         elif reason == TIMEOUT:
             self._fail_timeout(run, error)
         elif error is None:
-            self._outbox.completed(run.key, output, run.log_text())
+            self._reports.completed(run.key, output, run.log_text())
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else text_of(error)
             message = message or "the attempt was stopped at the cluster's request"
-            self._outbox.failed(run.key, "cancelled", message, False, run.log_text())
+            self._reports.failed(run.key, "cancelled", message, False, run.log_text())
         elif reason == RELEASED and isinstance(error, asyncio.CancelledError):
             self.hand_back(run, error)
         else:
@@ -76,14 +76,14 @@ class OutcomeReporter:
         """Returns the job to its queue, or fails it if it may have begun and must not run twice."""
         is_begun = run.started and not isinstance(error, NeverStarted)
         if not is_begun or "shutdown" in run.definition.executor.repeats:
-            self._outbox.released(run.key)
+            self._reports.released(run.key)
             return
         message = (
             "the worker shut down before the job had ended, and the job is not retried "
             "because it must not run twice"
         )
         self._log(run, "worker_stopped", message, None, is_final=True)
-        self._outbox.failed(run.key, "worker_stopped", message, False, run.log_text())
+        self._reports.failed(run.key, "worker_stopped", message, False, run.log_text())
 
     def _fail(self, run: RunningAttempt, error: BaseException) -> None:
         error = cause_of(run.created_context, error)
@@ -106,20 +106,20 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         message = text_of(error) or error_type
         self._log(run, error_type, message, error, is_final=not retryable)
-        self._outbox.failed(
+        self._reports.failed(
             run.key, error_type, message, retryable, run.log_text(), retry_after_ms(error)
         )
 
     def _postpone(self, run: RunningAttempt, error: BaseException) -> None:
         message, after_ms = text_of(error), retry_after_ms(error)
-        shown = self._outbox.mask(message)
+        shown = self._reports.mask(message)
         logger.info(
             "job %d (%s) is postponed, and runs again later without using a retry: %s",
             run.key[0],
             run.definition.name,
             shown,
         )
-        self._outbox.failed(
+        self._reports.failed(
             run.key, "retry_later", message, True, run.log_text(), after_ms, postpones=True
         )
 
@@ -132,7 +132,7 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         retryable = "timeout" in run.definition.executor.repeats
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
-        self._outbox.failed(run.key, TIMEOUT, message, retryable, run.log_text())
+        self._reports.failed(run.key, TIMEOUT, message, retryable, run.log_text())
 
     def _log(
         self,
@@ -143,10 +143,10 @@ class OutcomeReporter:
         *,
         is_final: bool = False,
     ) -> None:
-        log_failure(run.key, run.definition.name, error_type, text, error, self._outbox.mask)
+        log_failure(run.key, run.definition.name, error_type, text, error, self._reports.mask)
         # A pool process notifies its own watchers.
         if WATCHERS and not isinstance(error, ReportedRemoteError):
-            masked_text = self._outbox.mask(text)
+            masked_text = self._reports.mask(text)
             notify_failed(run.context(), error_type, masked_text, error, is_final=is_final)
 
     def notify_watchers(
@@ -177,4 +177,4 @@ class OutcomeReporter:
         message = f"unknown task {name!r}: {advice}; this worker knows: {', '.join(sorted(known))}"
         message = message[:MESSAGE_CHARS_MAX]
         log_failure(key, name, "unknown_task", message, None)
-        self._outbox.failed(key, "unknown_task", message, False, None)
+        self._reports.failed(key, "unknown_task", message, False, None)

@@ -157,7 +157,7 @@ class StepOutbox:
             if pending.store not in asked:
                 free(pending.store)
         if left:
-            self.link.ask_again(left)
+            self.link.resend_over_http(left)
 
     def close(self) -> None:
         """Resends everything unacknowledged by HTTP, because the link is lost."""
@@ -170,7 +170,7 @@ class StepOutbox:
                 answer.set_result(None)
         unacked, self._unacked = self._unacked, {}
         for pending_moves in unacked.values():
-            self.link.ask_again(pending_moves)
+            self.link.resend_over_http(pending_moves)
         ready, self._ready = self._ready, {}
         for store in ready:
             self.link.ask(store)

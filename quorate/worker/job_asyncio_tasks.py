@@ -158,7 +158,7 @@ class JobTasks(JobPort):
             await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
         if error is None and run.stop_reason is None:
             log = None if run.created_context is None else run.log_text()
-            self._outbox.completed(run.key, output, log, frees_slot=self.accepting)
+            self._reports.completed(run.key, output, log, frees_slot=self.accepting)
         else:
             self._end_with_error(run, output, error)
         if begun_at:
@@ -177,9 +177,9 @@ class JobTasks(JobPort):
             self._outcomes.settle(run, output, error)
         if run.stop_reason is not None:
             del self._stopping[run.key]
-            self._outbox.ended(run.key)
+            self._reports.ended(run.key)
         if self.accepting:
-            self._outbox.credit(1)
+            self._reports.credit(1)
 
     async def _prepare(self, run: RunningAttempt) -> bytes:
         """Fetches what the job needs before it starts, and returns its payload."""

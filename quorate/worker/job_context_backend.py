@@ -41,7 +41,7 @@ class JobPort:
         self.trace_below = 0
         self.shutdown_requested = False
         self.costs: CostReporter | None = None
-        self._outbox = outbox
+        self._reports = outbox
         self.event_loop = self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._lend = lend
@@ -52,16 +52,16 @@ class JobPort:
         self, context: Context, fraction: float | None, message: str | None
     ) -> None:
         """Queues a progress report; from any thread."""
-        self._on_loop(lambda: self._outbox.progress(context.key, fraction, message))
+        self._on_loop(lambda: self._reports.progress(context.key, fraction, message))
 
     def save_checkpoint(self, context: Context, state: bytes) -> None:
         """Queues a checkpoint; from any thread."""
-        self._on_loop(lambda: self._outbox.checkpoint(context.key, state))
+        self._on_loop(lambda: self._reports.checkpoint(context.key, state))
 
     def hurry_checkpoint(self) -> None:
         """Sends the checkpoints at once, so that they arrive with the log lines that they belong
         to."""
-        self._on_loop(self._outbox.checkpoints.make_due)
+        self._on_loop(self._reports.checkpoints.make_due)
 
     def report_used(self, context: Context, name: str, amount: int) -> None:
         """Reports the job's actual cost; from any thread."""
@@ -70,16 +70,16 @@ class JobPort:
 
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
         """Queues the attempt's resource usage, just before its end; from any thread."""
-        self._on_loop(lambda: self._outbox.measures.put(context.key, cpu_us, memory_bytes))
+        self._on_loop(lambda: self._reports.measures.put(context.key, cpu_us, memory_bytes))
 
     def report_log(self, context: Context, text: str) -> None:
         """Queues a live log line; from any thread."""
-        self._on_loop(lambda: self._outbox.log(context.key, text))
+        self._on_loop(lambda: self._reports.log(context.key, text))
 
     def send_chunk(self, context: Context, step: bytes, text: bytes | None) -> Awaitable[None]:
         """Queues a stream chunk. If the buffer is full, a thread blocks here, and a caller on the
         event loop gets an awaitable."""
-        sending = self._outbox.stream_chunks.of(context.key, self._on_loop)
+        sending = self._reports.stream_chunks.of(context.key, self._on_loop)
         sending.put(step, text)
         if sending.has_room:
             return DONE
@@ -89,7 +89,7 @@ class JobPort:
         return DONE
 
     def sending_of(self, context: Context) -> ChunkBuffer | None:
-        return self._outbox.stream_chunks.find(context.key)
+        return self._reports.stream_chunks.find(context.key)
 
     def report_waiting(self, context: Context, more: int) -> None:
         """Counts a wait that begins (+1) or ends (-1). A waiting job frees its slot, because the
@@ -108,7 +108,7 @@ class JobPort:
             self._waiting[key] = count
             self._waits_since.setdefault(key, self._loop.time())
         elif since := self._waits_since.pop(key, None):
-            self._outbox.measures.put_slotless(key, self._loop.time() - since)
+            self._reports.measures.put_slotless(key, self._loop.time() - since)
         after = len(self._waiting)
         if before == WAITING_MAX < after:
             logger.warning(
@@ -182,7 +182,7 @@ class JobPort:
         renewal = self._loop.create_task(
             self._report_renewal(context, payload), context=Variables()
         )
-        self._outbox.held.add(context.key)
+        self._reports.held.add(context.key)
         self._renewal_tasks.add(renewal)
         renewal.add_done_callback(self._renewal_tasks.discard)
         return True
@@ -194,9 +194,9 @@ class JobPort:
             code, detail = answer.code, answer.detail
         except QuorateError as error:
             code, detail = error.code, text_of(error)
-        self._outbox.settle(context.key)
+        self._reports.settle(context.key)
         if code not in ("", *LOST):
-            self._outbox.failed(context.key, code, detail, False, context.log_text())
+            self._reports.failed(context.key, code, detail, False, context.log_text())
 
     def leave(self, context: Context, tasks: Iterable[asyncio.Task[Any]]) -> None:
         """Stops a function that the cluster has suspended, and cancels its tasks."""

@@ -112,7 +112,7 @@ class Runner(JobTasks):
         """Frees `count` slots of running jobs that are waiting. A negative count reclaims slots."""
         self._lent_slots += count
         if self.accepting:
-            self._outbox.credit(count)
+            self._reports.credit(count)
         if count > 0 and self._changed is not None:
             self._changed.set()
 
@@ -162,11 +162,11 @@ class Runner(JobTasks):
             has_references,
             logical,
         )
-        running, held = self._running, self._outbox.held
+        running, held = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append
         for key, payload, failed in zip(keys, payloads, failures):  # noqa: B905  (may be endless)
             if key in running or key in held:
-                self._outbox.credit(1)
+                self._reports.credit(1)
                 continue
             run = RunningAttempt(
                 key, definition, payload or b"", failed, stop_at, checkpoint, has_steps
@@ -185,10 +185,10 @@ class Runner(JobTasks):
 
     def _refuse_unknown(self, keys: Sequence[Key], name: str) -> None:
         for key in keys:
-            if key not in self._outbox.held:
+            if key not in self._reports.held:
                 self._outcomes.refuse_unknown(key, name, self._executors)
         if self.accepting:
-            self._outbox.credit(len(keys))
+            self._reports.credit(len(keys))
 
     # -- stopping ------------------------------------------------------------------------------
 
@@ -274,7 +274,7 @@ class Runner(JobTasks):
                 run.stop_since = run.last_interrupt_at = now  # Its time to stop has not begun yet.
             elif not run.is_late and now - run.stop_since >= COOPERATIVE_SECONDS:
                 run.is_late = True
-                self._outbox.overrun(run.key)
+                self._reports.overrun(run.key)
                 self._interrupt(run)
             elif now - run.last_interrupt_at >= REINTERRUPT_SECONDS:
                 self._interrupt_again(run, now)
@@ -382,10 +382,10 @@ class Runner(JobTasks):
             if run.created_context is None:
                 continue
             if run.created_context.told_progress is not None:
-                self._outbox.progress(key, *run.created_context.told_progress)
+                self._reports.progress(key, *run.created_context.told_progress)
             if text := run.created_context.log_text():
                 texts[key] = text
-        self._outbox.log_again(texts)
+        self._reports.log_again(texts)
 
 
 class LoopAlarm:

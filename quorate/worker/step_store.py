@@ -181,9 +181,9 @@ class StepLink:
         self._is_due = False
         while self._ready and len(self._requests) < REQUESTS_MAX:
             if pending_moves := self._take():
-                self.ask_again(pending_moves)
+                self.resend_over_http(pending_moves)
 
-    def ask_again(self, pending_moves: list[PendingMove]) -> None:
+    def resend_over_http(self, pending_moves: list[PendingMove]) -> None:
         """Sends these moves by HTTP. They keep their numbers, so the cluster ignores duplicates."""
         task = asyncio.get_running_loop().create_task(
             self._send(pending_moves), context=Variables()

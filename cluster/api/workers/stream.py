@@ -132,7 +132,7 @@ class WorkerConnection:
         self._accepts_trace_context = False  # The worker accepts trace context in payloads.
         self._member_changes = request.app[MEMBER_CHANGES]
         self._ttl_s = services.settings.worker_ttl_seconds
-        self._outbox = FrameQueue(socket, request.transport, self._ttl_s)
+        self._send_queue = FrameQueue(socket, request.transport, self._ttl_s)
         self._committer: ResultCommitter | None = None  # set after registration
 
     # -- Sink: called by the registry, never blocks ------------------------------------------------
@@ -150,15 +150,15 @@ class WorkerConnection:
             groups, rows = frame_codec.plain_nulls(groups, rows)
         for group in groups:
             if sum(map(len, group.payloads)) <= frame_codec.JOBS_BYTES_MAX:
-                self._outbox.put(encode(group))
+                self._send_queue.put(encode(group))
             else:
                 rows += frame_codec.rows_of(group)
         if sum(len(row.payload) for row in rows) <= frame_codec.JOBS_BYTES_MAX:
             if rows:
-                self._outbox.put(frame_codec.encode_jobs(rows))
+                self._send_queue.put(frame_codec.encode_jobs(rows))
             return
         for part in frame_codec.in_parts(rows):  # encoded on sending, to avoid copies in the queue
-            self._outbox.put_later(partial(frame_codec.encode_jobs, part))
+            self._send_queue.put_later(partial(frame_codec.encode_jobs, part))
 
     def _without_functions(self, rows: list[from_node.Assignment]) -> list[from_node.Assignment]:
         """Filters out and postpones jobs with saved steps, which an old worker would run again."""
@@ -177,27 +177,29 @@ class WorkerConnection:
             self._registry.grant(self.worker_id, credit)
 
     def send_cancel(self, attempts: list[Attempt]) -> None:
-        self._outbox.put(encode(from_node.Cancel(attempts)))
+        self._send_queue.put(encode(from_node.Cancel(attempts)))
 
     def send_stop(self, attempts: list[Attempt]) -> None:
         calls = [each for each in attempts if may_finish(self.services.raft.state, each[0])]
         # Without such calls the frame has only the fields that it has always had.
-        self._outbox.put(encode(from_node.Stop(attempts, calls) if calls else ("stop", attempts)))
+        self._send_queue.put(
+            encode(from_node.Stop(attempts, calls) if calls else ("stop", attempts))
+        )
 
     def send_woken(self, attempts: list[Attempt]) -> None:
         if self._accepts_woken:
-            self._outbox.put(encode(from_node.Woken(attempts)))
+            self._send_queue.put(encode(from_node.Woken(attempts)))
 
     def send_drain(self) -> None:
         advice = "restart the worker with a valid key, in QUORATE_KEY or with --key-file"
         why = f"{self._drain_reason}: {advice}" if self._drain_reason else ""
-        self._outbox.put(frame_codec.encode_brief(from_node.Drain(why)))
+        self._send_queue.put(frame_codec.encode_brief(from_node.Drain(why)))
 
     def note_activity(self) -> None:
-        self._outbox.note_activity()
+        self._send_queue.note_activity()
 
     def close_moved(self, leader_http: str | None) -> None:
-        self._outbox.close(encode(from_node.Moved(leader_http)))
+        self._send_queue.close(encode(from_node.Moved(leader_http)))
 
     def _in_tenant(self, row: from_node.Assignment) -> from_node.Assignment:
         """Removes the worker's tenant prefix from the names in an assignment."""
@@ -214,7 +216,7 @@ class WorkerConnection:
         """Returns whether the connection's API key is still valid, and closes it if not."""
         if "work" in self._keyring.connected(self._credential).rights:
             return True
-        self._outbox.close(
+        self._send_queue.close(
             encode(from_node.Error("unauthorized", "this worker's API key is no longer valid"))
         )
         return False
@@ -236,16 +238,16 @@ class WorkerConnection:
 
     async def serve(self) -> None:
         """Serves the connection from registration until the socket is closed."""
-        writer = asyncio.create_task(self._outbox.run())
+        writer = asyncio.create_task(self._send_queue.run())
         try:
             if await self._register():
                 await self._read()
         except BadFrame as error:
-            self._outbox.close(encode(from_node.Error("bad_frame", str(error))))
+            self._send_queue.close(encode(from_node.Error("bad_frame", str(error))))
         except NotLeader as error:
             self.close_moved(error.leader_http)
         except (OutcomeUnknown, Overloaded) as error:
-            self._outbox.close(
+            self._send_queue.close(
                 encode(
                     from_node.Error(
                         "try_again",
@@ -312,14 +314,14 @@ class WorkerConnection:
         self._committer = ResultCommitter(
             self._registry, self.worker_id,
             Outputs(self.services.raft, self.services.settings.output_max_bytes),
-            self._outbox.put, self._on_commit_failed,
+            self._send_queue.put, self._on_commit_failed,
         )  # fmt: skip
         speaks = [each for each in wire.OF_NODES if each in offer.speaks]
         if self.services.settings.traces_to and TRACES in offer.speaks:
             seed = seed_of(self.services.raft.consensus.cluster_id)
             speaks += to_capabilities(seed, round(self.services.settings.traces_part * ALL))
         welcome = from_node.Registered(f"w{self.worker_id}", self._ttl_s, drop, speaks)
-        self._outbox.put_first(frame_codec.encode_brief(welcome))
+        self._send_queue.put_first(frame_codec.encode_brief(welcome))
         if wire.MEMBERS in offer.speaks:
             self._send_members()
             self._member_changes.listen(self._send_members)
@@ -327,7 +329,7 @@ class WorkerConnection:
 
     def _send_members(self) -> None:
         """Sends the members' addresses, so that the worker can fail over."""
-        self._outbox.put(encode(from_node.Members(self.services.raft.addresses())))
+        self._send_queue.put(encode(from_node.Members(self.services.raft.addresses())))
 
     async def _read(self) -> None:
         socket, registry, worker_id = self._socket, self._registry, self.worker_id
@@ -340,7 +342,7 @@ class WorkerConnection:
             if not self.check_api_key():
                 return
             await self._drain_if_key_ended()
-            self._outbox.note_activity()
+            self._send_queue.note_activity()
             registry.note_alive(worker_id)
             frame = frame_codec.decode(message.data)
             if len(message.data) > frame_codec.LARGE_BYTES:
@@ -368,7 +370,7 @@ class WorkerConnection:
             case from_worker.Steps() | from_worker.Begin():
                 from cluster.api.workers import durable_step_frames
 
-                durable_step_frames.take(self.services, worker_id, frame, self._outbox.put)
+                durable_step_frames.take(self.services, worker_id, frame, self._send_queue.put)
             case from_worker.Measured():
                 committer = self._committer
                 assert committer is not None
@@ -422,7 +424,7 @@ class WorkerConnection:
             self.services.live.streams.take(self.worker_id, frame.items, self.services.data_keys)
         except ValueError as error:
             raise BadFrame(str(error)) from None
-        self._outbox.put(encode(from_node.Ack(frame.seq)))
+        self._send_queue.put(encode(from_node.Ack(frame.seq)))
 
     async def _on_results(self, frame: Results) -> None:
         """Queues results for commit, and stops reading while too many are waiting."""
@@ -443,14 +445,14 @@ class WorkerConnection:
             case NotLeader() | OutcomeUnknown():
                 self._redirect_to_leader()
             case Overloaded():
-                self._outbox.close(encode(from_node.Error("try_again", str(error))))
+                self._send_queue.close(encode(from_node.Error("try_again", str(error))))
             case _:
                 log.error(
                     "results of worker w%d could not be committed; the worker will send them again",
                     self.worker_id,
                     exc_info=error,
                 )
-                self._outbox.close(
+                self._send_queue.close(
                     encode(
                         from_node.Error(
                             "try_again",
@@ -483,12 +485,12 @@ class WorkerConnection:
             if self._sent_goodbye:
                 with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                     await self._registry.leave(self.worker_id)
-        self._outbox.close(None)
+        self._send_queue.close(None)
         await writer
         await self._socket.close()
 
     async def _finish_commits(self, committer: ResultCommitter) -> None:
-        while committer.items and not committer.has_ended and not self._outbox.closing:
+        while committer.items and not committer.has_ended and not self._send_queue.closing:
             await committer.wait_for_progress()
         committer.stop()
 

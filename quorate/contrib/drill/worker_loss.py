@@ -55,18 +55,18 @@ class WorkerLoss(Drill):
 
     async def wait(self) -> str | None:
         give_up_at = self.killed_at + max(self.rto_goal, 1.0)
-        again = self._again()
+        again = self._restart_times()
         while again.keys() != self.held and time.monotonic() < give_up_at:
             await asyncio.sleep(POLL_SECONDS)
-            again = self._again()
+            again = self._restart_times()
         found = max(again.values()) - self.killed_at if again.keys() == self.held else None
         report = self.context.report
         report.rto_seconds, report.rto_of = found, "from the kill until all its jobs ran again"
         self.context.judge(criteria.within("RTO", found, self.rto_goal))
         return f"{len(again)} of {len(self.held)} jobs run again"
 
-    def _again(self) -> dict[str, float]:
-        """Returns when each job of the killed worker started on another worker."""
+    def _restart_times(self) -> dict[str, float]:
+        """Maps each job of the killed worker to its start time on another worker."""
         began: dict[str, float] = {}
         for run in self.context.pool.runs():
             if run.job_id in self.held and run.worker != worker_of(self.victim.pid):

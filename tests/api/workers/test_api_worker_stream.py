@@ -374,8 +374,8 @@ async def test_a_worker_that_reads_nothing_is_cut_off(api, node, monkeypatch):
         connection = next(iter(node.app[stream.CONNECTIONS]))
         await until(lambda: node.registry.is_connected(1))
         for _ in range(20):
-            connection._outbox.put(b"\x91\xa1x" + b"\xc0" * 100_000)
-        assert connection._outbox.closing
+            connection._send_queue.put(b"\x91\xa1x" + b"\xc0" * 100_000)
+        assert connection._send_queue.closing
         await until(lambda: not node.registry.is_connected(1))
 
 

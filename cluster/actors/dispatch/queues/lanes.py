@@ -15,12 +15,12 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
-    all_queued,
     joined,
     part_of,
     queued,
     split_off,
     take_front,
+    to_queue_entries,
     without_stale,
 )
 from cluster.machine.tables import Job, JobEntry
@@ -87,7 +87,7 @@ class Lane:
 
     def add_all(self, priority: int, entries: Sequence[JobEntry | QueueEntry]) -> None:
         """Append many entries of one priority."""
-        added, jobs = all_queued(entries)
+        added, jobs = to_queue_entries(entries)
         self._ending(priority).extend(added)
         self._jobs += jobs
 
@@ -214,7 +214,7 @@ class Lane:
         self.stale = self._jobs = 0
         back, self._back = self._back, set()
         for _, entries in self.levels:
-            ready, jobs = all_queued(without_stale(entries))
+            ready, jobs = to_queue_entries(without_stale(entries))
             if back:
                 self._back.update(back.intersection(map(id, ready)))
             entries.clear()

@@ -113,8 +113,8 @@ def queued(entry: JobEntry | QueueEntry) -> QueueEntry:
     return Span(entry) if isinstance(entry, Block) else entry
 
 
-def all_queued(entries: Sequence[JobEntry | QueueEntry]) -> tuple[Sequence[QueueEntry], int]:
-    """Return `queued` of each entry, and the number of their jobs."""
+def to_queue_entries(entries: Sequence[JobEntry | QueueEntry]) -> tuple[Sequence[QueueEntry], int]:
+    """Convert blocks to spans. Return the queue entries and their total number of jobs."""
     if _are_rows(entries):
         return entries, len(entries)
     return [*map(queued, entries)], sum([entry.live for entry in entries])
