@@ -144,3 +144,20 @@ def test_no_job_passes_an_older_one_of_its_customer(settings: str, seed: int) ->
     assert (
         len({*started}) == len(started) == node.state.totals.submitted - node.state.totals.cancelled
     )
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_jobs_with_one_deadline_start_in_order_when_their_ranges_overlap(seed: int) -> None:
+    """An undo returns jobs into the middle of their batch, or around other jobs of it."""
+    node, rng = Node(c.SetLimit("queue", "default", by_deadline=True)), Random(seed)
+    node.submit([0] * 400, expires_at_ms=3_600_000)
+    undos: list[int] = []
+    while ready := node.ids(lifecycle.READY):
+        if (step := rng.randrange(3)) == 0:
+            first, count = rng.randrange(len(ready)), rng.choice([2, 100])
+            undos.append(node.cancel(ready[first : first + count : rng.choice([1, 3])]))
+        elif step == 1 and undos:
+            node.undo(undos.pop(rng.randrange(len(undos))))
+        else:
+            count = rng.choice([1, 40])
+            assert node.start(count) == ready[:count]

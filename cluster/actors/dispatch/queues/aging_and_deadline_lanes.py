@@ -3,13 +3,14 @@
 
 from __future__ import annotations
 
+import itertools
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from sortedcontainers import SortedKeyList
+from sortedcontainers import SortedList
 
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, queued
@@ -38,40 +39,52 @@ def deadline_ms(entry: QueueEntry) -> int:
 
 
 class DeadlineQueue:
-    """Entries sorted by deadline, with those methods of a deque that a lane uses."""
+    """Entries sorted by deadline and job id, with those methods of a deque that a lane uses.
+
+    The id ranges of entries may overlap, for example after an undo. Invariant: an entry is sorted
+    by an id that is at most that of its next job. `refresh_first` makes the first entry exact.
+    """
 
     def __init__(self) -> None:
-        self._sorted: Any = SortedKeyList(key=_by_deadline)
+        self._sorted: Any = SortedList()  # of (deadline, job id, sequence number, entry)
+        self._sequence = itertools.count()
 
     def append(self, entry: QueueEntry) -> None:
-        self._sorted.add(entry)
+        self._sorted.add(self._item(entry))
 
     def extend(self, entries: Iterable[QueueEntry]) -> None:
-        self._sorted.update(entries)
+        self._sorted.update(map(self._item, entries))
+
+    def _item(self, entry: QueueEntry) -> tuple[int, int, int, QueueEntry]:
+        return deadline_ms(entry), entry.head() or entry.id, next(self._sequence), entry
+
+    def refresh_first(self) -> None:
+        """Sort the first entry again until it has the next job or is stale."""
+        while (first := self._sorted[0])[-1].head() > first[1]:
+            self.append(self.popleft())
+
+    def end_of_first(self) -> int:
+        """Return the id below which the first entry's jobs precede those of all other entries."""
+        (due_ms, _, _, entry), *second = self._sorted[:2]
+        end: int = second[0][1] if second and second[0][0] == due_ms else entry.end
+        return end
 
     def popleft(self) -> QueueEntry:
-        first: QueueEntry = self._sorted.pop(0)
+        first: QueueEntry = self._sorted.pop(0)[-1]
         return first
 
     def clear(self) -> None:
         self._sorted.clear()
 
     def __getitem__(self, at: int) -> QueueEntry:
-        entry: QueueEntry = self._sorted[at]
+        entry: QueueEntry = self._sorted[at][-1]
         return entry
 
     def __iter__(self) -> Iterator[QueueEntry]:
-        entries: Iterator[QueueEntry] = iter(self._sorted)
-        return entries
+        return map(itemgetter(-1), self._sorted)
 
     def __len__(self) -> int:
         return len(self._sorted)
-
-
-def _by_deadline(entry: QueueEntry) -> tuple[int, int]:
-    """Return the sort key. Taking jobs does not change `end`, so the remainder of an entry keeps
-    its position, behind its jobs that were put back."""
-    return deadline_ms(entry), entry.end
 
 
 class RankedLane(Lane):
@@ -153,6 +166,8 @@ class RankedLane(Lane):
         found = []
         for priority, entries in self.levels:
             while entries:
+                if isinstance(entries, DeadlineQueue):
+                    entries.refresh_first()
                 entry = entries[0]
                 if first := entry.head():
                     found.append((self._rank(priority, entry, first), entries))
@@ -185,6 +200,8 @@ class RankedLane(Lane):
                 continue
             # The jobs of an entry differ in rank only by id.
             below = min([rank[2] for rank in rivals if rank[:2] == head[:2]], default=entry.end)
+            if isinstance(entries, DeadlineQueue):
+                below = min(below, entries.end_of_first())
             run = entry.take(count - len(taken), max(below, head[2] + 1))
             taken += run
             self._jobs -= len(run)
