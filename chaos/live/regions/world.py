@@ -360,8 +360,16 @@ class World:
             return await client.cluster()
 
     async def leader(self) -> NodeChild:
-        leader_id = (await self.status())["leader_id"]
-        return next(node for node in self.nodes if node.node_id == leader_id)
+        """Waits for a leader. During a transfer of leadership, the status may name none."""
+        leaders: list[NodeChild] = []
+
+        async def find() -> list[NodeChild]:
+            leader_id = (await self.status())["leader_id"]
+            leaders.extend(node for node in self.nodes if node.node_id == leader_id)
+            return leaders
+
+        await self.until("a leader", find)
+        return leaders[0]
 
     async def until_whole(self) -> None:
         """Wait until every node is a member that has caught up, and has the whole job history."""
