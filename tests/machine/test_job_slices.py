@@ -111,7 +111,7 @@ def _command(chance: random.Random, model: State) -> c.Command:
 def _taken(state: State) -> list[Job]:
     """Rows that a leader shows its workers."""
     blocks_left = state.tables.jobs.blocks.values()
-    return [job for block in blocks_left for job in block.show([*block.ids()])]
+    return [job for block in blocks_left for job in block.materialise([*block.ids()])]
 
 
 def _check_taken(state: State, taken: list[Job], *, is_looked_at: bool) -> None:
@@ -235,5 +235,5 @@ def test_rows_that_a_leader_showed_are_not_kept_by_the_last_that_runs() -> None:
     assert apart.in_slices == 400
     book(state, encode_batch(c.Batch(1, 1_002, [c.CompleteJobs(1, ids[:-1], [1] * 399)])))
     some: Any = apart.by_number[0][400]
-    assert {id(row) for row in some.shown} == {id(taken[-1])}
+    assert {id(row) for row in some.materialised} == {id(taken[-1])}
     assert apart[400] is taken[-1]

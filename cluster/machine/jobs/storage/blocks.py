@@ -49,8 +49,8 @@ class Block(Struct, gc=False):
     gone: bytearray | None = None  # one byte per job; None: no job has left
     timer: Timer | None = None
     extra: JobExtra | None = None
-    shown: dict[int, Job] | None = None
-    lent: int = 0  # the dispatcher may have reserved jobs with lower ids, without rows
+    materialised: dict[int, Job] | None = None
+    reserved_below: int = 0  # The dispatcher may have reserved lower ids, without rows.
     left: dict[int, Job] | None = None  # rows of reserved jobs that left before they started
 
     # Invariant: a job in a block has never started.
@@ -125,19 +125,19 @@ class Block(Struct, gc=False):
 
     def peek(self, job_id: int) -> Job:
         """Return a read-only row for a job. Changing the row does not change the block."""
-        shown = self.shown.get(job_id) if self.shown is not None else None
-        return shown if shown is not None else self._rows((job_id,))[0]
+        materialised = self.materialised.get(job_id) if self.materialised is not None else None
+        return materialised if materialised is not None else self._rows((job_id,))[0]
 
-    def show(self, ids: Sequence[int]) -> list[Job]:
+    def materialise(self, ids: Sequence[int]) -> list[Job]:
         """Materialise rows for these jobs and remember them, so that `leave` returns the same
         objects."""
         rows = self._rows(ids)
-        if self.shown is None:
-            self.shown = {}
-        shown = self.shown
-        if not shown.keys().isdisjoint(ids):
-            return [shown.setdefault(row.id, row) for row in rows]
-        shown.update(zip(ids, rows, strict=True))
+        if self.materialised is None:
+            self.materialised = {}
+        materialised = self.materialised
+        if not materialised.keys().isdisjoint(ids):
+            return [materialised.setdefault(row.id, row) for row in rows]
+        materialised.update(zip(ids, rows, strict=True))
         return rows
 
     def leave(self, ids: Sequence[int]) -> list[Job]:
@@ -146,7 +146,7 @@ class Block(Struct, gc=False):
         rows = self._leaving(ids)
         if rows is None:
             rows = self._rows(ids)
-        if ids[0] < self.lent:
+        if ids[0] < self.reserved_below:
             if self.left is None:
                 self.left = {}
             self.left.update(zip(ids, rows, strict=True))
@@ -158,7 +158,9 @@ class Block(Struct, gc=False):
         has a row."""
         if self.extra is not None or self.run_at_ms == lifecycle.FOR_JOBS_MS:
             return False
-        return ids.start >= self.lent and (not self.shown or self.shown.keys().isdisjoint(ids))
+        return ids.start >= self.reserved_below and (
+            not self.materialised or self.materialised.keys().isdisjoint(ids)
+        )
 
     def leave_together(self, ids: range) -> Slice:
         """Remove plain jobs that are about to end, and return them as a slice instead of rows."""
@@ -203,21 +205,23 @@ class Block(Struct, gc=False):
             ids[0], self.kind, self.payloads[ends[0] : ends[1]], lifecycle.RUNNING, self.created_ms,
             self.run_at_ms, attempt, 0, worker_id, started_ms, timer,
         )  # fmt: skip
-        shown = self._leaving(ids)
-        for row in shown or ():
+        materialised = self._leaving(ids)
+        for row in materialised or ():
             row.state, row.attempt, row.timer = lifecycle.RUNNING, attempt, timer
             row.worker_id, row.started_ms = worker_id, started_ms
         self._mark_gone(ids)
-        return Slice(like, payloads, ends, ends[0], count, count, shown)
+        return Slice(like, payloads, ends, ends[0], count, count, materialised)
 
     def _leaving(self, ids: Sequence[int]) -> list[Job] | None:
-        """Take the rows of these jobs if any was materialised by `show`. Otherwise return None."""
-        shown = self.shown
-        if not shown or shown.keys().isdisjoint(ids):
+        """Take the rows of these jobs if any was materialised. Otherwise return None."""
+        materialised = self.materialised
+        if not materialised or materialised.keys().isdisjoint(ids):
             return None
-        before = len(shown)
-        rows = [*map(shown.pop, ids, repeat(None))]
-        if before - len(shown) == len(ids):  # the common case: all were materialised together
+        before = len(materialised)
+        rows = [*map(materialised.pop, ids, repeat(None))]
+        if before - len(materialised) == len(
+            ids
+        ):  # the common case: all were materialised together
             return cast(list[Job], rows)
         return [row or self._rows([i])[0] for i, row in zip(ids, rows, strict=True)]
 

@@ -72,6 +72,6 @@ def _check_blocks(state: State, check_extra: CheckExtra) -> None:
             assert block.run_at_ms <= state.now_ms, f"{name}: ready before it is due"
         if block.extra is not None:
             check_extra(state, block.peek(next(block.ids())), block.extra)
-        for row in (block.shown or {}).values():
+        for row in (block.materialised or {}).values():
             assert block.holds(row.id) and row.state in PENDING, f"{name}: has a stale row"
     assert jobs.in_blocks == sum(block.live for block in jobs.blocks.values()), "jobs in blocks"

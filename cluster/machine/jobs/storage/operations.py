@@ -117,7 +117,7 @@ def rearm(state: State) -> None:
             extra.expire_timer = state.timers.add_for_entry(extra.expires_at_ms, EXPIRE, block)
         if extra is not None and extra.deadline_ms:
             extra.deadline_timer = state.timers.add_for_entry(extra.deadline_ms, DEADLINE, block)
-        for row in (block.shown or {}).values():
+        for row in (block.materialised or {}).values():
             row.state, row.extra = block.state, copy(extra)
             row.run_at_ms, row.created_ms = block.run_at_ms, block.created_ms
 

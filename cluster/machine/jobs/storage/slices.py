@@ -39,7 +39,7 @@ class Slice(Struct, gc=False):
     skipped: int
     left: int  # the number of unfinished jobs
     packed: int  # the value of `left` when the blob was last compacted
-    shown: list[Job] | None = None  # the rows of all jobs, if the leader had materialised them
+    materialised: list[Job] | None = None  # the rows of all jobs, if the leader had built them
     ended_first: int = 0  # the number of leading jobs that ended while the slice was closed
 
     @property
@@ -85,14 +85,16 @@ class Slice(Struct, gc=False):
     def holds(self, jobs: Sequence[Job]) -> bool:
         """Return whether these are the slice's own materialised rows for consecutive jobs."""
         start = jobs[0].id - self.like.id
-        return self.shown is not None and all(map(is_, jobs, self.shown[start : start + len(jobs)]))
+        return self.materialised is not None and all(
+            map(is_, jobs, self.materialised[start : start + len(jobs)])
+        )
 
     def rows_left(self, ids: Sequence[int]) -> list[Job]:
         """Return the permanent rows for these running jobs, reusing materialised ones."""
-        if self.shown is None:
+        if self.materialised is None:
             return self.rows(ids, RUNNING)
         first = self.like.id
-        return [self.shown[job_id - first] for job_id in ids]
+        return [self.materialised[job_id - first] for job_id in ids]
 
     def ended(self) -> Slice:
         """Return a copy that stays valid for effects after jobs leave this slice."""
@@ -101,11 +103,11 @@ class Slice(Struct, gc=False):
     def pack(self, ids: Sequence[int]) -> None:
         """Compact the slice so that it keeps only the payloads and rows of these remaining jobs."""
         places = [job_id - self.like.id for job_id in ids]
-        if self.shown is not None:
+        if self.materialised is not None:
             rows = self.rows_left(ids)
-            self.shown = [rows[0]] * len(self.ids)
+            self.materialised = [rows[0]] * len(self.ids)
             for place, row in zip(places, rows, strict=True):
-                self.shown[place] = row
+                self.materialised[place] = row
         runs = [(at, at + 1) for at in places]
         if are_neighbours(ids):
             runs = [(places[0], places[-1] + 1)]

@@ -213,7 +213,7 @@ class TakenJobs(Sequence[Job]):
         return self._ends[-1] if self._ends else 0
 
     def __iter__(self) -> Iterator[Job]:
-        return chain.from_iterable(part.block.show(part.ids) for part in self.parts)
+        return chain.from_iterable(part.block.materialise(part.ids) for part in self.parts)
 
     @overload
     def __getitem__(self, place: SupportsIndex) -> Job: ...
@@ -244,14 +244,14 @@ class TakenJobs(Sequence[Job]):
         found: list[Job] = []
         for block, ids in self.parts:
             if block.next_gone(ids.start, ids.stop) == ids.stop:
-                found += block.show(ids)
+                found += block.materialise(ids)
                 continue
             left, first = block.left or {}, state.first_attempt(ids.start)
             for job_id, now in zip(ids, state.tables.jobs.row_of_each(ids), strict=True):
                 if (row := left.get(job_id)) is not None:
                     found.append(row)
                 elif block.holds(job_id):
-                    found += block.show((job_id,))
+                    found += block.materialise((job_id,))
                 elif now is not None and now.attempt == first and now.state == RUNNING:
                     found.append(now)
         return found
@@ -262,9 +262,9 @@ def taken_of(runs: Sequence[Run], is_of_many: bool) -> Sequence[Job]:
     the edge of a large batch stays lazy, because rows would force the whole batch into rows."""
     is_edge = is_of_many and len(runs) == 1
     if not is_edge and sum([len(run.ids) for run in runs]) < SLICE_JOBS_MIN * len(runs):
-        return [job for run in runs for job in run.block.show(run.ids)]
+        return [job for run in runs for job in run.block.materialise(run.ids)]
     for run in runs:
-        run.block.lent = max(run.block.lent, run.ids.stop)
+        run.block.reserved_below = max(run.block.reserved_below, run.ids.stop)
     return TakenJobs(runs)
 
 
