@@ -159,5 +159,6 @@ def test_jobs_with_one_deadline_start_in_order_when_their_ranges_overlap(seed: i
         elif step == 1 and undos:
             node.undo(undos.pop(rng.randrange(len(undos))))
         else:
-            count = rng.choice([1, 40])
+            count, position = rng.choice([1, 40]), rng.randrange(len(ready))
+            assert node.ready.before(node.state.tables.jobs[ready[position]]) == position
             assert node.start(count) == ready[:count]

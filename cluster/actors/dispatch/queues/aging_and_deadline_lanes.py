@@ -6,7 +6,8 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -68,6 +69,10 @@ class DeadlineQueue:
         (due_ms, _, _, entry), *second = self._sorted[:2]
         end: int = second[0][1] if second and second[0][0] == due_ms else entry.end
         return end
+
+    def bisect(self, key: HeadKey, rank: Callable[[QueueEntry, int], HeadKey]) -> int:
+        """Count the entries whose `rank`, for the id by which they are sorted, is below `key`."""
+        return bisect_left(self._sorted, key, key=lambda item: rank(item[-1], item[1]))
 
     def popleft(self) -> QueueEntry:
         first: QueueEntry = self._sorted.pop(0)[-1]
@@ -224,11 +229,9 @@ class RankedLane(Lane):
     def at_of(self, priority: float, entries: deque[QueueEntry], job: Job) -> int:
         """Return how many entries of a priority level come before this job."""
         own = self._rank(job.kind.spec.priority, job, job.id)
-
-        def rank(entry: QueueEntry) -> HeadKey:
-            return self._rank(priority, entry, entry.id)
-
-        return bisect_left(entries, own, key=rank)
+        if isinstance(entries, DeadlineQueue):
+            return entries.bisect(own, partial(self._rank, priority))
+        return bisect_left(entries, own, key=lambda entry: self._rank(priority, entry, entry.id))
 
 
 def reordered(lane: Lane, order: Order, held: BlockedLanes) -> Lane:

@@ -29,15 +29,17 @@ def jobs_before(lane: Lane, job: Job) -> int:
     for priority, entries in lane.levels:
         at = _index(lane, priority, entries, job)
         last = entries[at - 1] if at else None
-        if last is not None and last.id < job.id < last.end and _is_like(last, job):
-            count += last.count(job.id)  # The job is inside this entry.
+        if last is not None and _encloses(last, job):
+            count += last.count(job.id)
             at -= 1
-        count += _jobs(entries, at, most)
+        count += _jobs(entries, at, most, job)
     return count
 
 
-def _is_like(entry: QueueEntry, job: Job) -> bool:
-    """Return False for a job that has left the entry for another priority or due time."""
+def _encloses(entry: QueueEntry, job: Job) -> bool:
+    """Return whether the job lies in the entry's id range, and has its priority and due time."""
+    if not entry.id <= job.id < entry.end:
+        return False
     return (entry.kind.spec.priority, entry.run_at_ms) == (job.kind.spec.priority, job.run_at_ms)
 
 
@@ -57,11 +59,11 @@ def _index(lane: Lane, priority: float, entries: deque[QueueEntry], job: Job) ->
     return bisect_left(entries, (job.run_at_ms, job.id), key=due_key_of)
 
 
-def _jobs(entries: deque[QueueEntry], before: int, most: int) -> int:
+def _jobs(entries: deque[QueueEntry], before: int, most: int, job: Job) -> int:
     scanned = min(before, most)
     seen = 0
     for entry in islice(entries, scanned):
-        seen += entry.count()
+        seen += entry.count(job.id if _encloses(entry, job) else 0)
     return seen * before // scanned if scanned else 0
 
 
