@@ -219,6 +219,60 @@ class RaftState:
             next(steps)
         except StopIteration as done:  # Most entries never yield.
             return done.value
+        return (yield from self._continue_large_entry(steps))
+
+    def _apply(self, entry: bytes, index: int) -> Steps[object]:
+        """Decode an entry, apply its commands, and pass the effects to the listeners."""
+        try:
+            is_large = len(entry) > LARGE_BYTES
+            batch = (yield from decode_in_steps(entry)) if is_large else decode_batch(entry)
+        except msgspec.MsgspecError:
+            return self._reject_undecodable(index)
+        if self._is_refused:
+            return None
+        results, effects = yield from apply_in_steps(self.state, batch)
+        if self.state.level != self.feature_level:
+            self._adopt_level()
+        if self._is_refused:
+            return None
+        functions = self.state.tables.functions
+        if functions.fresh_bytes or functions.freed_bytes:
+            self.step_store.after_entry(functions)
+        self._applied_index = index
+        for turn in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
+            if turn is None:
+                yield
+            else:
+                self._notify(*turn, index)
+        if self.state.setbacks != self._setbacks:
+            self._rebuild_derived_state()
+        for listener in self._entry_listeners:
+            listener(index, self.state.digest, entry)
+        return results
+
+    def _notify(self, concerned: Iterable[Subscription], effects: Effects, index: int) -> None:
+        """Call listeners that have registered with `on_effects`. For example, `HistoryRecorder`
+        stores finished jobs, and `Waiters` wakes the requests that wait for them."""
+        is_strict = Strictness.raise_bugs
+        for listener, kinds, _ in concerned:
+            reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects
+            try:
+                listener(reported, index)
+            except Exception:
+                # A bug in a listener must not stop the log, so it is logged and counted.
+                self.listener_errors_total += 1
+                log.exception("the state listener %r failed at log index %d", listener, index)
+
+    def _reject_undecodable(self, index: int) -> list[Rejected]:
+        log.critical(
+            "log entry %d is not a batch of commands that can be decoded, so it is "
+            "refused on every node",
+            index,
+        )
+        self._applied_index = index
+        return [Rejected.UNDECODABLE]
+
+    def _continue_large_entry(self, steps: Steps[object]) -> Steps[object]:
         self._entry_boundary.clear()
         try:
             while True:
@@ -252,51 +306,6 @@ class RaftState:
         """
         await self.between_entries()
         self.consensus.wake()
-
-    def _apply(self, entry: bytes, index: int) -> Steps[object]:
-        try:
-            is_large = len(entry) > LARGE_BYTES
-            batch = (yield from decode_in_steps(entry)) if is_large else decode_batch(entry)
-        except msgspec.MsgspecError:
-            log.critical(
-                "log entry %d is not a batch of commands that can be decoded, so it is "
-                "refused on every node",
-                index,
-            )
-            self._applied_index = index
-            return [Rejected.UNDECODABLE]
-        if self._is_refused:
-            return None
-        results, effects = yield from apply_in_steps(self.state, batch)
-        if self.state.level != self.feature_level:
-            self._adopt_level()
-        if self._is_refused:
-            return None
-        functions = self.state.tables.functions
-        if functions.fresh_bytes or functions.freed_bytes:
-            self.step_store.after_entry(functions)
-        self._applied_index = index
-        for turn in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
-            if turn is None:
-                yield
-            else:
-                self._notify(*turn, index)
-        if self.state.setbacks != self._setbacks:
-            self._rebuild_derived_state()
-        for listener in self._entry_listeners:
-            listener(index, self.state.digest, entry)
-        return results
-
-    def _notify(self, concerned: Iterable[Subscription], effects: Effects, index: int) -> None:
-        is_strict = Strictness.raise_bugs
-        for listener, kinds, _ in concerned:
-            reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects
-            try:
-                listener(reported, index)
-            except Exception:
-                # A bug in a listener must not stop the log, so it is logged and counted.
-                self.listener_errors_total += 1
-                log.exception("the state listener %r failed at log index %d", listener, index)
 
     def _rebuild_derived_state(self) -> None:
         """Handle a rewind of cluster time or a split, after which ready jobs may be waiting again
@@ -486,10 +495,12 @@ class RaftState:
     # -- proposing -------------------------------------------------------------------------------
 
     def propose_raw(self, commands: list[msgspec.Raw], callback: BatchCallback) -> None:
-        """Put encoded commands into the log as one batch, stamped with epoch and time.
+        """Propose encoded commands as one batch, stamped with epoch and time.
 
-        `callback(outcome, results)` is called exactly once, with one result per command."""
-        # While a split is being applied, the state already counts it, but the commands predate it.
+        Once the entry is committed, Raft calls `apply_in_steps` on every node, and then `callback`
+        on this node, with one result per command. If the entry fails, `callback` gets the
+        reason."""
+        # During a split, `state.setbacks` is already higher, but these commands need the old value.
         entry = encode_entry(self.epoch, self.now_ms, commands, self._setbacks)
         self.consensus.propose(entry, callback)
 

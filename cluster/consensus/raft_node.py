@@ -603,7 +603,7 @@ class Consensus:
 
     def _arrived(self) -> None:
         core = None if self._is_scheduled or self._stopped else self._core
-        # Otherwise a run is already scheduled, or the fast path handled the message.
+        # Do a full run, unless one is scheduled or the fast path handles the message.
         if core is not None and not core.try_fast_path():
             self._run()
 

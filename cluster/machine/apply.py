@@ -99,6 +99,7 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
     is_new_leader, state.epoch = batch.epoch > state.epoch, batch.epoch
     if batch.setbacks != state.setbacks:
         return [Rejected.STALE_EPOCH] * len(batch.commands), effects
+    # Advance the replicated time, and fire the timers that are due.
     if batch.now_ms > state.now_ms:
         if batch.now_ms - state.now_ms >= LEAP_MS and state.level >= REPAIRS:
             state.leaps = with_leap(state.leaps, state.now_ms, batch.now_ms)
@@ -107,9 +108,10 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
         yield from new_leader(state)
     if not state.timers.wheel.skip_to(state.now_ms):
         yield from _fire_due(state, effects)
+    # Apply the commands.
     apply_one = _apply_known if state.level < HIGHEST_LEVEL else _apply_one
     tables, undo_log = state.tables, state.tables.undo_log
-    results = state.results = list[Result]()
+    results = state.results = list[Result]()  # A reducer may read earlier results of the batch.
     ended, ready = effects.jobs_finished, effects.jobs_ready
     for command in batch.commands:
         ended_before, ready_before = len(ended), len(ready)
@@ -181,7 +183,8 @@ def _apply_known(state: State, command: object, effects: Effects) -> Any:
 
 
 def _apply_one(state: State, command: object, effects: Effects) -> Any:
-    """Apply a command. Returns its result, or a generator that produces the result."""
+    """Apply a command with its reducer, which is the function marked `@reduces(CommandType)`.
+    Returns the command's result, or a generator that produces the result."""
     try:
         result = REDUCERS[type(command)](state, command, effects)
     except MemoryError:

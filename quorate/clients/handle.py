@@ -183,6 +183,9 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         """
         if CURRENT.get(None) is None:  # Outside of jobs, no wait can cause a deadlock.
             return await self._wait(timeout)
+        return await self._wait_inside_job(timeout)
+
+    async def _wait_inside_job(self, timeout: Duration | None) -> JobView:
         with waiting_for_others(), awaited(self.client.jobs.cancel_many, self.id):
             try:
                 async with detecting_deadlock(self.client.transport, timeout, job_id=self.id):

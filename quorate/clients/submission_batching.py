@@ -11,7 +11,7 @@ import logging
 import math
 import re
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -52,6 +52,7 @@ def is_new(job_id: str) -> bool:
     return not isinstance(job_id, ExistingJobId)
 
 
+_NO_ID_OR_ERROR = "the node's response to a submission has neither an id nor an error for this job"
 _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a request
 # A JSON pointer: the job's index in a batch, then a field.
 _PLACE = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
@@ -62,29 +63,25 @@ _decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
 Posted = tuple[list[str | None], dict[int, QuorateError]]
 
 
-async def post_batch(
+async def _post_valid_jobs(
     transport: Transport, jobs: Sequence[bytes], waited_seconds: float = 0.0
 ) -> Posted:
-    """Sends encoded jobs in one request. Returns the ids (None for a refused job) and the errors by
-    index. If an older node rejects `traceparent`, those jobs are sent again without it."""
-    ids, errors = await _post(transport, jobs, waited_seconds)
-    places = [place for place, error in errors.items() if is_about_trace(error)]
-    if places:
-        untraced = [_TRACE.sub(b"}", jobs[place]) for place in places]
-        again, refused = await _post(transport, untraced, waited_seconds)
-        for n, place in enumerate(places):
-            ids[place] = again[n]
-            del errors[place]
-            if n in refused:
-                errors[place] = refused[n]
-    return ids, errors
-
-
-def is_about_trace(error: QuorateError) -> bool:
-    return (getattr(error, "pointer", None) or "").endswith("/traceparent")
+    """Sends encoded jobs. Returns the ids (None for a refused job) and the errors by index. An
+    invalid job does not make the other jobs fail."""
+    try:
+        ids, errors = await _post(transport, jobs, waited_seconds)
+        if not errors:
+            return ids, errors
+        return await _repost_without_trace(transport, jobs, (ids, errors), waited_seconds)
+    except ValidationError as error:
+        if error.is_repeated:
+            raise  # An earlier response was lost, so all jobs may have been accepted.
+        refusal = error
+    return await _repost_valid_jobs(transport, jobs, refusal, waited_seconds)
 
 
 async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: float) -> Posted:
+    """Sends one request. The leader usually receives it in `Acceptor.try_submit`."""
     together = (
         jobs.together()
         if isinstance(jobs, HomogeneousTexts) and transport.accepts_compact_batch
@@ -107,16 +104,21 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
         return await _post(transport, [*jobs], waited_seconds)
     if TAKES_HEADER in response.headers:
         transport.accepts_compact_batch = response.headers[TAKES_HEADER] == TAKES_COMPACT_BATCH
+    return _ids_and_errors(response.body, len(jobs))
+
+
+def _ids_and_errors(body: bytes, job_count: int) -> Posted:
+    """Decodes the response to a batch submission, and logs its warnings."""
     try:
-        answer = _decode_answer(response.body)
+        answer = _decode_answer(body)
     except msgspec.MsgspecError as error:
         raise QuorateError(
             f"the node's response to a batch submission is malformed: {error}"
         ) from error
-    if len(answer.ids) != len(jobs):
+    if len(answer.ids) != job_count:
         raise QuorateError(
             "the response to a batch submission is inconsistent: the node answered "
-            f"{len(answer.ids)} ids for {len(jobs)} jobs"
+            f"{len(answer.ids)} ids for {job_count} jobs"
         )
     _warn(answer.warnings)
     ids = answer.ids
@@ -132,29 +134,45 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
     return ids, errors
 
 
-async def _post_valid_jobs(
-    transport: Transport, jobs: Sequence[bytes], waited_seconds: float = 0.0
+def is_about_trace(error: QuorateError) -> bool:
+    return (getattr(error, "pointer", None) or "").endswith("/traceparent")
+
+
+async def _repost_without_trace(
+    transport: Transport, jobs: Sequence[bytes], posted: Posted, waited_seconds: float
 ) -> Posted:
-    """Calls `post_batch`. If some jobs make the node refuse the whole request, because they are
-    invalid JSON or depend on unknown jobs, sends the other jobs again without them."""
-    try:
-        return await post_batch(transport, jobs, waited_seconds)
-    except ValidationError as error:
-        if error.is_repeated:
-            raise  # An earlier response was lost, so all jobs may have been accepted.
-        errors = {place: fault for place, job in enumerate(jobs) if (fault := _json_error(job))}
-        errors |= _errors_by_job(error, len(jobs))
-        if not errors and len(jobs) > 1:
-            raise
-        errors = errors or {0: error}
-    places = [place for place in range(len(jobs)) if place not in errors]
+    """Sends the jobs whose `traceparent` an older node has rejected again, without that field."""
+    ids, errors = posted
+    indexes = [index for index, error in errors.items() if is_about_trace(error)]
+    if indexes:
+        untraced = [_TRACE.sub(b"}", jobs[index]) for index in indexes]
+        new_ids, new_errors = await _post(transport, untraced, waited_seconds)
+        for n, index in enumerate(indexes):
+            ids[index] = new_ids[n]
+            del errors[index]
+            if n in new_errors:
+                errors[index] = new_errors[n]
+    return ids, errors
+
+
+async def _repost_valid_jobs(
+    transport: Transport, jobs: Sequence[bytes], refusal: ValidationError, waited_seconds: float
+) -> Posted:
+    """Sends a request again without the jobs that made the node refuse all of it, because they are
+    invalid JSON or depend on unknown jobs."""
+    errors = {index: fault for index, job in enumerate(jobs) if (fault := _json_error(job))}
+    errors |= _errors_by_job(refusal, len(jobs))
+    if not errors and len(jobs) > 1:
+        raise refusal
+    errors = errors or {0: refusal}
+    indexes = [index for index in range(len(jobs)) if index not in errors]
     ids: list[str | None] = [None] * len(jobs)
-    if places:
-        good = [jobs[place] for place in places]
-        good_ids, good_errors = await _post_valid_jobs(transport, good, waited_seconds)
-        errors |= {places[n]: error for n, error in good_errors.items()}
-        for place, job_id in zip(places, good_ids, strict=True):
-            ids[place] = job_id
+    if indexes:
+        valid = [jobs[index] for index in indexes]
+        valid_ids, valid_errors = await _post_valid_jobs(transport, valid, waited_seconds)
+        errors |= {indexes[n]: error for n, error in valid_errors.items()}
+        for index, job_id in zip(indexes, valid_ids, strict=True):
+            ids[index] = job_id
     return ids, dict(sorted(errors.items()))
 
 
@@ -205,9 +223,7 @@ async def submit_one(transport: Transport, request: JobRequest) -> str:
     job."""
     (job_id,), errors = await _post_valid_jobs(transport, texts_of((request,)))
     if errors or job_id is None:
-        raise errors.get(0) or QuorateError(
-            "the node's response to a submission has neither an id nor an error for this job"
-        )
+        raise errors.get(0) or QuorateError(_NO_ID_OR_ERROR)
     return job_id
 
 
@@ -292,7 +308,7 @@ class Submitter:
         self._waiting.append(_PendingSubmission(texts_of((request,))[0], future, loop.time()))
         if self._sender is None:
             self._sender = loop.create_task(self._send())
-        return await future
+        return await future  # `_send_batch` resolves it.
 
     async def _send(self) -> None:
         """Sends batches until the queue is empty, and passes each error to the affected callers."""
@@ -308,6 +324,45 @@ class Submitter:
             self._sender = None
             for item in self._waiting:  # only after an abort of this task
                 item.accepted.cancel()
+
+    async def _send_batch(self, batch: Sequence[_PendingSubmission]) -> None:
+        """Posts the jobs, and gives each caller its job's id or error."""
+        began_at = asyncio.get_running_loop().time()
+        waited_seconds = max(0.0, began_at - max(batch[0].since, self._outage_since))
+        try:
+            jobs = [item.job for item in batch]
+            ids, errors = await _post_valid_jobs(self._transport, jobs, waited_seconds)
+        except Exception as error:
+            self._on_batch_failed(batch, error, began_at)
+            return
+        except asyncio.CancelledError:
+            for item in batch:
+                item.accepted.cancel()
+            raise
+        self._outage_since = math.inf
+        for index, (item, job_id) in enumerate(zip(batch, ids, strict=True)):
+            if item.accepted.done():
+                continue
+            if job_id is not None and index not in errors:
+                item.accepted.set_result(job_id)
+            else:
+                item.accepted.set_exception(errors.get(index) or QuorateError(_NO_ID_OR_ERROR))
+
+    def _on_batch_failed(
+        self, batch: Sequence[_PendingSubmission], error: Exception, began_at: float
+    ) -> None:
+        """Queues a batch again if it was only too large, and otherwise fails its callers."""
+        jobs = [item.job for item in batch]
+        if isinstance(error, PayloadTooLarge) and _shrink_requests(self._transport, jobs):
+            self._waiting = [*batch, *self._waiting]
+            return
+        if isinstance(error, Unavailable):
+            self._outage_since = min(self._outage_since, began_at)
+            self._give_up(str(error))
+        failure = ClosedMeanwhile() if type(error) is ClientClosed else error
+        for item in batch:
+            if not item.accepted.done():
+                item.accepted.set_exception(failure)
 
     def _batch_end(self) -> int:
         first = [item.job for item in self._waiting[:COALESCE_JOBS_MAX]]
@@ -332,41 +387,3 @@ class Submitter:
         for item in given_up:
             if not item.accepted.done():
                 item.accepted.set_exception(Unavailable(trouble))
-
-    async def _send_batch(self, batch: Sequence[_PendingSubmission]) -> None:
-        outcome: list[Any]
-        began_at = asyncio.get_running_loop().time()
-        waited_seconds = max(0.0, began_at - max(batch[0].since, self._outage_since))
-        try:
-            jobs = [item.job for item in batch]
-            ids, errors = await _post_valid_jobs(self._transport, jobs, waited_seconds)
-            self._outage_since = math.inf
-            refused = QuorateError(
-                "the node's response to a submission has neither an id nor an error for this job"
-            )
-            outcome = [
-                errors.get(index, refused if job_id is None else job_id)
-                for index, job_id in enumerate(ids)
-            ]
-        except Exception as error:
-            if isinstance(error, PayloadTooLarge) and _shrink_requests(
-                self._transport, [item.job for item in batch]
-            ):
-                self._waiting = [*batch, *self._waiting]
-                return
-            failure = ClosedMeanwhile() if type(error) is ClientClosed else error
-            outcome = [failure] * len(batch)
-            if isinstance(error, Unavailable):
-                self._outage_since = min(self._outage_since, began_at)
-                self._give_up(str(error))
-        except asyncio.CancelledError:
-            for item in batch:
-                item.accepted.cancel()
-            raise
-        for item, result in zip(batch, outcome, strict=True):
-            if item.accepted.done():
-                continue
-            if isinstance(result, BaseException):
-                item.accepted.set_exception(result)
-            else:
-                item.accepted.set_result(result)

@@ -315,6 +315,7 @@ class Transport:
             )  # fmt: skip
             if isinstance(outcome, Response):
                 return outcome
+            # The try failed. The rest of the loop decides whether and when to try again.
             if outcome.applied and method != "GET":
                 unknown = OutcomeUnknown(str(outcome.error), status=outcome.error.status)
                 if not replayable:

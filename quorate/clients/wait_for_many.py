@@ -97,6 +97,16 @@ class Waiter(_Reported):
         if self._long_polls < BLOCKING_MAX:
             self._long_polls += 1
             return await self._long_poll(job_id, seconds)
+        return await self._wait_without_long_poll(job_id, seconds)
+
+    async def _long_poll(self, job_id: str, seconds: float) -> JobView:
+        """Sends `GET /v1/jobs/{id}?wait=`, which the leader holds in `JobWaits.try_wait`."""
+        try:
+            return await self._get(job_id, seconds)
+        finally:
+            self._release_long_poll()
+
+    async def _wait_without_long_poll(self, job_id: str, seconds: float) -> JobView:
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + seconds
         has_long_poll = await self._wait_together(job_id, seconds)
@@ -107,12 +117,6 @@ class Waiter(_Reported):
                 return await self._get(job_id, None)
         except ClientClosed as error:
             raise error if isinstance(error, ClosedMeanwhile) else ClosedMeanwhile() from error
-
-    async def _long_poll(self, job_id: str, seconds: float) -> JobView:
-        try:
-            return await self._get(job_id, seconds)
-        finally:
-            self._release_long_poll()
 
     def _release_long_poll(self) -> None:
         """Hands a freed long poll to the newest waiting job."""

@@ -41,9 +41,7 @@ class JobTasks(JobPort):
         self.accepting = True
         self.finished_count = 0
         self._running: dict[Key, RunningAttempt] = {}
-        self._stopping: dict[
-            Key, RunningAttempt
-        ] = {}  # attempts that were told to stop and still run
+        self._stopping: dict[Key, RunningAttempt] = {}  # asked to stop, but still running
         self._outcomes = OutcomeReporter(outbox)
         self._variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[RunningAttempt] = deque()
@@ -83,9 +81,12 @@ class JobTasks(JobPort):
         return self._loop.create_task(_deferred(work), context=variables)
 
     async def _run_queued(self, variables: Variables) -> None:
-        """Runs queued jobs until one of them has waited, or has left something behind.
+        """Runs queued attempts one after another in this asyncio task, which is cheaper than one
+        task for each attempt.
 
-        While a job is queued, `_next_task` is scheduled, so this task may end at any time."""
+        While more attempts are queued, `_next_task` is scheduled. It takes over if an attempt
+        suspends. This task also ends after its time slice, and when an attempt has changed the task
+        or a context variable."""
         self._next_task = None
         task, queue = cast(SharedTask, asyncio.current_task(self._loop)), self._queue
         # A task from a user's task factory cannot report `is_tied`, so it runs only one job.
@@ -106,8 +107,9 @@ class JobTasks(JobPort):
             before = variables.copy()
             await self._run_attempt(run, get_context)
             if next_task is None:
-                return  # it was the last one, and may have waited
+                return  # No other attempt was queued. Later attempts get a new task.
             if next_task is not self._next_task:
+                # The standby task has started, so this attempt must have suspended.
                 executor.waits = True
                 return
             try:  # Ends the task if the job has changed it.
@@ -124,7 +126,8 @@ class JobTasks(JobPort):
     async def _run_attempt(
         self, run: RunningAttempt, get_context: GetContext | None = None
     ) -> None:
-        """Runs one attempt and reports its end. A shared task has already set `get_context`."""
+        """Runs one attempt and queues its report. A caller that passes `get_context` must already
+        have stored it in `CURRENT`."""
         if get_context is None:
             CURRENT.set(get_context := run.context)
         run.started = True
@@ -134,18 +137,15 @@ class JobTasks(JobPort):
         try:
             if run.stop_reason is not None:  # told to stop before the first step
                 raise asyncio.CancelledError
-            is_ready = not (definition.has_references or run.has_steps)
-            payload = run.payload if is_ready else await self._prepare(run)
+            must_fetch = definition.has_references or run.has_steps
+            payload = await self._prepare(run) if must_fetch else run.payload
+            # This calls the user's function. For an `async def`, see `AsyncFunction.start`.
             value = await definition.executor.start(payload, get_context)
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
             output = None if value is None else payloads.encode_result(value)
             if output is not None and len(output) > SMALL_OUTPUT_BYTES:
-                output = (
-                    await self.store_large_output(run.key, output)
-                    if self.store_large_output
-                    else bounded(output)
-                )
+                output = await self._store_or_bound(run.key, output)
         except BaseException as caught:  # sys.exit() in a task must not end the worker
             if self._is_collected(caught, run.task):
                 raise
@@ -168,6 +168,11 @@ class JobTasks(JobPort):
         self.finished_count += 1
         if self._changed is not None:
             self._changed.set()
+
+    async def _store_or_bound(self, key: Key, output: bytes) -> bytes:
+        if self.store_large_output is None:
+            return bounded(output)
+        return await self.store_large_output(key, output)
 
     def _end_with_error(
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None

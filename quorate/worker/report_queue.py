@@ -111,7 +111,7 @@ class ReportQueue:
     def completed(
         self, key: Key, output: bytes | None, log: str | None, *, frees_slot: bool = False
     ) -> None:
-        """Queues a success, with a fast path for jobs without output or log."""
+        """Queues a success, and wakes the link that sends it, usually `StreamLink._write`."""
         self._credit += frees_slot
         if output is None and log is None:
             if not (queued := self._queued["plain"]):
@@ -222,7 +222,8 @@ class ReportQueue:
     # -- emptying: the stream ------------------------------------------------------------------
 
     def frames(self) -> list[bytes]:
-        """Returns everything queued as encoded frames. Results stay held until `ack`."""
+        """Empties the queue into encoded frames. The leader receives results in
+        `WorkerConnection._on_results`, and this queue holds them until `ack`."""
         self.wake.clear()
         frames = [*self.steps.frames(self._next_number)] if self.steps.has_unsent else []
         if self.checkpoints and self.takes_checkpoints:

@@ -119,8 +119,16 @@ class Runner(JobTasks):
     def start(self, jobs: Sequence[Assignment]) -> None:
         """Starts these jobs. A duplicate is ignored, and its credit is returned."""
         for job in jobs:
-            columns = ((job.job_id, job.attempt),), (job.payload,), (job.failures,)
-            self._enqueue(job, *columns, job.checkpoint, job.has_steps, job.logical)
+            key = job.job_id, job.attempt
+            self._enqueue(
+                job,
+                (key,),
+                (job.payload,),
+                (job.failures,),
+                job.checkpoint,
+                job.has_steps,
+                job.logical,
+            )
         self._schedule()
 
     def start_homogeneous(self, jobs: HomogeneousJobs) -> None:
@@ -139,7 +147,9 @@ class Runner(JobTasks):
         has_steps: bool = False,
         logical: LogicalTime | None = None,
     ) -> None:
-        """Schedules these attempts, which share their name and options."""
+        """Queues attempts that share their task and options, for `JobTasks._run_attempt`.
+        `failures` has the number of earlier failures of each job, and may be an infinite
+        iterator."""
         executor = self._executors.get(options.name)
         if executor is None:
             self._refuse_unknown([*keys], options.name)
@@ -164,7 +174,7 @@ class Runner(JobTasks):
         )
         running, held = self._running, self._reports.held
         launch = self._run_in_own_task if executor.waits else self._queue.append
-        for key, payload, failed in zip(keys, payloads, failures):  # noqa: B905  (may be endless)
+        for key, payload, failed in zip(keys, payloads, failures):  # noqa: B905
             if key in running or key in held:
                 self._reports.credit(1)
                 continue
@@ -175,6 +185,7 @@ class Runner(JobTasks):
             launch(run)
 
     def _schedule(self) -> None:
+        """Starts the asyncio task that runs queued attempts, and the timer that checks timeouts."""
         if self._queue and self._next_task is None:
             self._next_task = self._create_shared_task()
         if self._sweeper is None and self._running:

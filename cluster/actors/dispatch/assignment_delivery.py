@@ -53,6 +53,7 @@ class Delivery:
         """
         if (runs := id_ranges(jobs)) and self.try_deliver_ranges(session, runs, reserved):
             return
+        # Leave out the jobs that have changed, must stop or cannot be decrypted.
         held = self._still_assigned(session, rows_of(jobs, self._raft.state))
         if len(held) < len(jobs) and (changed := self._changed(session, jobs)):
             self._spawn(self._release(session.worker_id, changed))
@@ -73,9 +74,11 @@ class Delivery:
             self._spawn(self._release(session.worker_id, held))
             return
         self.total += len(held)
-        tables, opener = self._raft.state.tables, data_keys if data_keys.is_on else None
-        work = tables.checkpoints, opener, tables.functions
-        session.sink.send_jobs(Assigned(held, *work, have_extras=have_extras))
+        tables, decryptor = self._raft.state.tables, data_keys if data_keys.is_on else None
+        assigned = Assigned(
+            held, tables.checkpoints, decryptor, tables.functions, have_extras=have_extras
+        )
+        session.sink.send_jobs(assigned)  # The sink is usually a `WorkerConnection`.
 
     def try_deliver_ranges(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
         """Send jobs that started together without creating rows (the fast path of `deliver`).

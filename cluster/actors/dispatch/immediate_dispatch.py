@@ -84,8 +84,8 @@ class ImmediateDispatch:
         return self._raft.feature_level >= SHARED_LEVEL
 
     def assign_single_jobs(self, groups: Sequence[JobGroup]) -> list[Proposal]:
-        """Do what `assign_groups` does, for consecutive submissions of one job each. A worker gets
-        all of its jobs through one command, and therefore in one frame."""
+        """Choose a worker for each submission of one job, and deduct the worker's credit. Return
+        one command per worker. The commands must directly follow the submissions in the entry."""
         if not (self.is_on and self._dispatcher.is_idle):
             return []
         chosen: dict[Session, list[int]] = {}
@@ -190,19 +190,19 @@ class ImmediateDispatch:
     # -- answers ---------------------------------------------------------------------------------
 
     def deliver_assigned(self, session: Session, reserved: int, result: Result) -> None:
+        """Look up the jobs that an applied assignment has started, and send them to the worker."""
         job_ids = result.job_ids if isinstance(result, AssignedIds) else []
         delivery = self._dispatcher.delivery
         if len(job_ids) >= TOGETHER_MIN:
             run = range(job_ids[0], job_ids[-1] + 1)
             if [*run] == job_ids and delivery.try_deliver_ranges(session, [run], reserved):
                 return
-        # Only first attempts are assigned here, so a higher number belongs to a later assignment.
-        # The first attempt of a job that came with a backup is not number 1.
         state = self._raft.state
         found = state.tables.jobs.rows_of(job_ids)
         if len(found) < len(job_ids):
             # A job that was cancelled meanwhile is no longer live, but it still has to be released.
             found += cancelled_since(state, job_ids)
+        # Skip jobs that were assigned again since. After a restore, a first attempt may exceed 1.
         rows = [row for row in found if row.attempt == state.first_attempt(row.id)]
         delivery.deliver(session, rows, reserved)
 

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
@@ -52,7 +53,10 @@ T = TypeVar("T")
 
 
 class ResultCallback(Protocol):
-    """A callback that receives the outcome of a proposed command exactly once."""
+    """A callback that receives the outcome of a proposed command exactly once.
+
+    An ordinary job meets three: a `FutureCallback` for its submission, an `_AssignmentCallback` for
+    its assignment, and a `_MergedCompletions` for its result."""
 
     def on_applied(self, result: Result, /) -> None: ...
     def failed(self, error: Exception, /) -> None:
@@ -83,7 +87,11 @@ Proposal = tuple[Command, ResultCallback | None]
 
 
 class LazyProposals(Protocol):
-    """Commands that are built lazily, when their log entry is built. They are adjacent in it."""
+    """Commands that are built only when `Proposer._take_queued` builds their log entry, so that
+    more work can join them until then. They are adjacent in the entry.
+
+    The implementations are `_SingleJobSubmissions`, `_MergedSubmissions` and
+    `_MergedCompletions`."""
 
     def build(self) -> Sequence[Proposal]: ...
     def failed(self, error: Exception, /) -> None:
@@ -181,19 +189,20 @@ class Proposer:
     def _enqueue(self, queued: QueuedCommands) -> None:
         mark = REQUEST_MARK.get()
         if mark is not None and mark.command is not None:
-            first, mark.command = _encode_proposals([(mark.command, None)], queued.deadline), None
-            if queued.lazy is None:
-                encoded, callbacks = (
-                    first.encoded + queued.encoded,
-                    first.callbacks + queued.callbacks,
-                )
-                queued = QueuedCommands(
-                    None, encoded, callbacks, first.size + queued.size, queued.deadline
-                )
-            else:
-                self._enqueue(first)
+            record, mark.command = mark.command, None
+            queued = self._prepend_idempotency_record(record, queued)
         self._queue.append(queued)
         self._queue_bytes += queued.size
+
+    def _prepend_idempotency_record(
+        self, record: SubmitJobs, queued: QueuedCommands
+    ) -> QueuedCommands:
+        first = _encode_proposals([(record, None)], queued.deadline)
+        if queued.lazy is not None:
+            self._enqueue(first)
+            return queued
+        encoded, callbacks = first.encoded + queued.encoded, first.callbacks + queued.callbacks
+        return QueuedCommands(None, encoded, callbacks, first.size + queued.size, queued.deadline)
 
     def _require_leader_and_capacity(self) -> None:
         if not self._raft.is_leader:
@@ -252,6 +261,7 @@ class Proposer:
             self._scheduled_entry = loop.call_soon(self._propose_entry)
 
     def _propose_entry(self) -> None:
+        """Propose the queued commands, up to the limits of a batch, as one Raft entry."""
         self._scheduled_entry = None
         if not self._raft.is_leader or self._in_flight >= self.in_flight_max:
             return
@@ -261,34 +271,15 @@ class Proposer:
         self._last_entry_at = now_s = asyncio.get_running_loop().time()
         waited_s = now_s + QUEUE_WAIT_S - self._queue[0].deadline if self._queue else 0.0
         if self.overload.note(waited_s, now_s):
-            log.warning(
-                "a command waited %.1f s to be written to the log, so the load-shedding "
-                "stage changes: %s",
-                waited_s,
-                STAGES[self.overload.stage],
-            )
+            self._log_overload_stage(waited_s)
         encoded, callbacks = self._take_queued()
         submissions = self._delay.take()
         self._in_flight += 1
         self.batches_total += 1
-        number, epoch = self.batches_total, self._raft.epoch
         self.commands_total += len(encoded)
-
-        def on_outcome(outcome: ProposalOutcome, results: object) -> None:
-            self._in_flight -= 1
-            # The next entry no longer has to wait for this one.
-            if self._scheduled_entry is not None:
-                self._scheduled_entry.cancel()
-                self._scheduled_entry = None
-            if outcome is ProposalOutcome.APPLIED and _is_applied_in_own_epoch(results):
-                self.committed_batch, self.committed_epoch = number, epoch
-                if submissions and not self._in_flight:
-                    self._last_commit = asyncio.get_running_loop().time()
-                    self._delay.committed(submissions)
-            self._deliver_results(callbacks, outcome, results)
-            if self._queue or self._tick_wanted:
-                self._schedule_entry()
-
+        on_outcome = partial(
+            self._on_entry_outcome, callbacks, self.batches_total, self._raft.epoch, submissions
+        )
         self._raft.propose_raw(encoded, on_outcome)
         if self._queue:
             self._on_enqueued()  # Commands that did not fit also need a timeout.
@@ -312,6 +303,30 @@ class Proposer:
             callbacks += queued.callbacks
         return encoded, callbacks
 
+    def _on_entry_outcome(
+        self,
+        callbacks: list[ResultCallback | None],
+        number: int,
+        epoch: int,
+        submissions: int,
+        outcome: ProposalOutcome,
+        results: object,
+    ) -> None:
+        """Handle the outcome of an entry. Raft calls this after the entry is applied or lost."""
+        self._in_flight -= 1
+        # The next entry no longer has to wait for this one.
+        if self._scheduled_entry is not None:
+            self._scheduled_entry.cancel()
+            self._scheduled_entry = None
+        if outcome is ProposalOutcome.APPLIED and _is_applied_in_own_epoch(results):
+            self.committed_batch, self.committed_epoch = number, epoch
+            if submissions and not self._in_flight:
+                self._last_commit = asyncio.get_running_loop().time()
+                self._delay.committed(submissions)
+        self._deliver_results(callbacks, outcome, results)
+        if self._queue or self._tick_wanted:
+            self._schedule_entry()
+
     def _deliver_results(
         self, callbacks: list[ResultCallback | None], outcome: ProposalOutcome, results: object
     ) -> None:
@@ -329,6 +344,14 @@ class Proposer:
                 callback.failed(NotLeader(self._raft.leader_http))
             else:
                 callback.on_applied(result)
+
+    def _log_overload_stage(self, waited_s: float) -> None:
+        log.warning(
+            "a command waited %.1f s to be written to the log, so the load-shedding "
+            "stage changes: %s",
+            waited_s,
+            STAGES[self.overload.stage],
+        )
 
     def _error(self, outcome: ProposalOutcome, reason: object) -> Exception:
         if outcome is not ProposalOutcome.REFUSED:
@@ -435,19 +458,17 @@ class CommitDelay:
         return True
 
     def take(self) -> int:
-        """Returns the number of submissions for the entry that is being built, and reset that
-        count."""
+        """Returns and resets the number of submissions for the entry that is being built."""
         if self._expected:
             self._expected = 0
             self._skip = self._backoff = min(2 * self._backoff + 1, SKIPPED_MAX)
         taken, self._waiting = self._waiting, 0
         return taken
 
-    def committed(self, on_outcome: int) -> None:
-        """Record that `on_outcome` submissions were committed. Their clients may submit again at
-        once."""
-        clients = on_outcome + self._waiting
-        if not on_outcome or not CLIENTS_MIN <= clients <= CLIENTS_MAX:
+    def committed(self, count: int) -> None:
+        """Records that `count` submissions were committed, whose clients may now submit again."""
+        clients = count + self._waiting
+        if not count or not CLIENTS_MIN <= clients <= CLIENTS_MAX:
             return
         if self._skip:
             self._skip -= 1
@@ -463,8 +484,9 @@ class CommitDelay:
 
 @dataclass(slots=True)
 class RequestMark:
-    """`command` is a submission without jobs, which stores nothing but the key. It is None once the
-    proposer has taken it, and when the request is over."""
+    """An idempotency key that waits for its request's first command. `command` is a submission
+    without jobs, which stores nothing but the key. It is None once the proposer has taken it, and
+    when the request is over."""
 
     command: SubmitJobs | None
 

@@ -99,4 +99,4 @@ class Waiters:
     def _resolve(self, job_id: int) -> None:
         for future in self._waiting.pop(job_id, ()):
             if not future.done():
-                future.set_result(None)
+                future.set_result(None)  # For a fast connection, this is a `_LongPoll`.

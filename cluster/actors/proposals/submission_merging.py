@@ -3,6 +3,9 @@
 This saves a command, an encoding and a group for each single-job request. A pending command accepts
 more jobs until the proposer takes it. Consecutive jobs with the same options share a group. A
 command's job ids are consecutive, so each caller's ids follow from its offset.
+
+A single job with an idempotency key, which is what the SDK sends, keeps its own command. Such jobs
+share only the commands that assign them (`_SingleJobSubmissions`).
 """
 
 from __future__ import annotations
@@ -80,17 +83,6 @@ class Submissions:
             raise Overloaded("too many submissions are waiting to be committed")
         self._proposer.propose_lazily(lazy)
 
-    def _submit_single(self, command: SubmitJobs) -> asyncio.Future[Result]:
-        if self._proposer.sealer.is_on:
-            command = cast(SubmitJobs, self._proposer.sealer.command(command))
-        singles = self._singles
-        if singles is None or singles.is_closed:
-            singles = _SingleJobSubmissions(self, self._immediate)
-            self._enqueue(singles)
-            self._singles = singles
-        self._proposer.count_submission()
-        return singles.add(command)
-
     def submit_command(
         self,
         command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
@@ -102,12 +94,29 @@ class Submissions:
         or initial steps. Jobs with keys skip immediate dispatch, because the dispatcher enforces
         per-key limits.
         """
-        # The record of a marked request has to stand directly before the request's own command.
-        may_share = (
-            not attachments and self._immediate.shares_assignments and not REQUEST_MARK.get()
-        )
-        if may_share and type(command) is SubmitJobs and _is_single(command):
-            return self._submit_single(command)
+        if (
+            attachments
+            or not self._immediate.shares_assignments
+            or REQUEST_MARK.get()  # That record must directly precede its request's command.
+            or type(command) is not SubmitJobs
+            or not _is_single(command)
+        ):
+            return self._submit_separately(command, attachments)
+        if self._proposer.sealer.is_on:
+            command = cast(SubmitJobs, self._proposer.sealer.command(command))
+        singles = self._singles
+        if singles is None or singles.is_closed:
+            singles = _SingleJobSubmissions(self, self._immediate)
+            self._enqueue(singles)  # The proposer calls `singles.build` in a later turn.
+            self._singles = singles
+        self._proposer.count_submission()
+        return singles.add(command)
+
+    def _submit_separately(
+        self,
+        command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
+        attachments: Sequence[Command],
+    ) -> asyncio.Future[Result]:
         attached: list[Proposal] = [(each, None) for each in attachments]
         if any(isinstance(each, KeyCommand) for each in attachments):
             return self._propose(command, attached)

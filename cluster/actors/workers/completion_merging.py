@@ -75,6 +75,7 @@ class Completions:
         # By worker id, the failed attempts since its last success.
         self.failures: dict[int, int] = {}
         # Returns commands to append after these completions, in the same log entry.
+        # `ImmediateDispatch` sets it to its `assign_successors`.
         self.successor_assignments: Callable[[Sequence[Report]], list[Proposal]] = lambda _: []
 
     @property
@@ -94,7 +95,7 @@ class Completions:
             if self.waiting_bytes >= WAITING_BYTES_MAX:
                 raise Overloaded("too many job results are waiting to be committed")
             merged = _MergedCompletions(self)
-            self._proposer.propose_lazily(merged)
+            self._proposer.propose_lazily(merged)  # It calls `merged.build` in a later turn.
             self._open = merged
         merged.add(report)
 

@@ -26,24 +26,25 @@ from cluster.api.http.minimal_http import (
 CHECK_INTERVAL_S = 15.0
 _GET = ord("G")
 
+# Sends the response to a request. None hands the request to the ordinary server instead.
+Reply = Callable[[bytes | None], None]
+
 
 class FastRequestHandler(Protocol):
-    """The handler of the requests that fast connections read."""
+    """The handler of the requests that fast connections read. `Acceptor` implements it."""
 
     body_bytes_max: int  # Larger bodies go straight to the ordinary server.
 
-    def try_submit(
-        self, head: SubmissionHead, body: bytes, answer: Callable[[bytes | None], None]
-    ) -> bool:
+    def try_submit(self, head: SubmissionHead, body: bytes, reply: Reply) -> bool:
         """Starts a submission. Returns False if the ordinary server must handle it. Otherwise
-        `answer` is later called with the response, or with None if nothing was submitted and the
+        `reply` is later called with the response, or with None if nothing was submitted and the
         ordinary server must take over."""
 
-    def try_wait(self, request: WaitRequest, answer: Callable[[bytes | None], None]) -> bool:
-        """Starts waiting for a job. The result and `answer` work as in `try_submit`."""
+    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
+        """Starts waiting for a job. The result and `reply` work as in `try_submit`."""
 
-    def on_disconnect(self, answer: Callable[[bytes | None], None]) -> None:
-        """Handles the disconnect of the client that was waiting for `answer`."""
+    def on_disconnect(self, reply: Reply) -> None:
+        """Handles the disconnect of the client that was waiting for `reply`."""
 
     def hand_over(
         self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False

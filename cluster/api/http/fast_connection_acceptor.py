@@ -26,7 +26,7 @@ from cluster.api.endpoint_framework import JSON_HEADERS
 from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
 from cluster.api.http.connection_timeouts import Connection, MalformedRequestLog
 from cluster.api.http.cross_site_protection import Origins
-from cluster.api.http.fast_connection import FastConnection, FastConnections
+from cluster.api.http.fast_connection import FastConnection, FastConnections, Reply
 from cluster.api.http.fast_result_waits import JobWaits
 from cluster.api.http.minimal_http import (
     BACKLOG,
@@ -67,7 +67,6 @@ log = logging.getLogger("quorate.api")
 # client that sends unique keys then does not pay for a hand-over with every request.
 REQUESTS_AFTER_REFUSAL = 32
 
-Reply = Callable[[bytes | None], None]
 _POST_BATCH = f"POST {BATCH_PATH}"
 Outcome = Submitted | Rejected
 
@@ -181,6 +180,12 @@ class Acceptor:
         connection.connection_made(transport)
         connection.data_received(received)
 
+    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
+        return self._origins.answers_to(request.host) and self.waits.try_wait(request, reply)
+
+    def on_disconnect(self, reply: Reply) -> None:
+        self.waits.forget(reply)
+
     def try_submit(self, head: SubmissionHead, body: bytes, reply: Reply) -> bool:
         who = self._keyring.submitter(head.credential)
         if who is None:
@@ -190,6 +195,7 @@ class Acceptor:
         try:
             if head.request_key and (planned := self._plans.read(who, head, body)) is not None:
                 return self._submit_planned(who, head, body, planned, reply)
+            # The cache does not cover this request, so all of it is decoded and validated.
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
             submission = read_fast_submission(
                 head, body, now_ms, services.settings, needs_given=declared
@@ -197,12 +203,6 @@ class Acceptor:
         except Exception:
             return False  # The ordinary server hits the same error and reports it.
         return submission is not None and self._submit(who, submission, reply)
-
-    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
-        return self._origins.answers_to(request.host) and self.waits.try_wait(request, reply)
-
-    def on_disconnect(self, reply: Reply) -> None:
-        self.waits.forget(reply)
 
     def _submit_planned(
         self,
@@ -212,8 +212,8 @@ class Acceptor:
         planned: tuple[JobGroup, Sequence[Quota]],
         reply: Reply,
     ) -> bool:
-        """Submits one job from a cached plan. If it raises or returns False, nothing was
-        submitted."""
+        """Submits one job whose options are already validated. If this raises or returns False,
+        nothing was submitted."""
         services, (group, quotas) = self._services, planned
         if not self._origins.answers_to(head.host) or admission_error(
             services, group.spec.queue, 1
@@ -242,6 +242,7 @@ class Acceptor:
         reply: Reply,
         future: asyncio.Future[Any],
     ) -> None:
+        """Responds with the new job's id. `_respond` handles all other outcomes."""
         if quotas:
             self._services.quota_reservations.end(quotas)
         result = future.exception() or future.result()

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import CHECK_INTERVAL_S
 from cluster.api.access.principals import WHO, Keyring, Principal
 from cluster.api.access.response_decryption import AT_ONCE_BYTES, decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE
+from cluster.api.http.fast_connection import Reply
 from cluster.api.http.minimal_http import WaitRequest, common_headers, json_response
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.lookup_and_listing import find_in_memory, job_response
@@ -23,13 +23,11 @@ from cluster.machine.views import JobView
 
 log = logging.getLogger("quorate.api")
 
-Reply = Callable[[bytes | None], None]
-
 
 class JobWaits:
-    """The waiting requests of one listener. They share one timer, which checks their keys every
-    CHECK_INTERVAL_S. Only a request whose time ends before the next check gets a timer of its
-    own."""
+    """The long polls for jobs on one listener. They share one timer, which checks every
+    CHECK_INTERVAL_S that their API keys are still valid. Only a long poll that times out before the
+    next check gets its own timer."""
 
     def __init__(self, services: Services, keyring: Keyring) -> None:
         self._services = services
@@ -39,19 +37,20 @@ class JobWaits:
         self.answered_total = 0
 
     def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
-        """Returns False, without calling `reply`, if the ordinary server has to answer."""
+        """Holds the request until the job finishes or the wait times out, and then calls `reply`.
+        Returns False, without calling `reply`, if the ordinary server has to answer."""
         services, who = self._services, self._authorized_reader(request.credential)
         if who is None or not services.raft.is_leader:
             return False
         loop, job_id = asyncio.get_running_loop(), request.job_id
         job = services.raft.state.tables.jobs.get(job_id) if request.seconds else None
-        if job is None:
+        if job is None:  # The job is finished or unknown, or the client does not want to wait.
             loop.call_soon(self._respond, request, reply)
             return True
         if not who.sees(job.kind.spec.queue):
             return False
         waiting = self._waiting[reply] = _LongPoll(self, request, reply, loop)
-        services.waiters.watch(job_id, waiting)
+        services.waiters.watch(job_id, waiting)  # Continues in `_LongPoll.set_result`.
         if self._check is None:
             self._check = loop.call_later(CHECK_INTERVAL_S, self._check_all)
         if request.seconds <= CHECK_INTERVAL_S:

@@ -97,7 +97,7 @@ class PlanCache:
         size = len(payload)
         if size > self._body_bytes_max or (size > SHALLOW_BYTES and is_too_deep(payload)):
             return None
-        key = who, astuple(job)[2:]
+        key = who, astuple(job)[2:]  # all fields except the payload and the trace context
         plan = self._plans.get(key)
         if plan is None or plan.stamp != self._stamp(who, plan.spec.queue):
             plan = self._derive(who, head, body) if head.length - size < OPTIONS_BYTES_MAX else None

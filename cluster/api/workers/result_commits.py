@@ -30,8 +30,8 @@ SCANNED_AT_ONCE_BYTES = 256 << 10  # output bytes checked between yields: about 
 
 
 class ResultCommitter:
-    """The result pipeline of one connection. `items` counts the unacknowledged results. `has_ended`
-    means that no more results are committed, because a commit failed or `stop` was called."""
+    """Commits and acknowledges the results of one worker connection, in order. `has_ended` means
+    that it commits no more, because a commit failed or `stop` was called."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class ResultCommitter:
         # None stands for an empty list, so idle connections give the garbage collector less to
         # scan.
         self._waiting: list[Results] | None = None
-        self._in_flight: Sequence[Results] = ()  # in flight
+        self._in_flight: Sequence[Results] = ()  # the frames whose command is being committed
         self._refused: list[int] | None = None  # stale ids from earlier parts of a split frame
         self._tries_left = 0
         self._retry: asyncio.TimerHandle | None = None
@@ -123,6 +123,7 @@ class ResultCommitter:
             self.failed(error)
 
     def _report(self, done: Completed) -> Report:
+        """Builds a report whose callback is this committer, so `on_applied` follows the commit."""
         logs = done.logs and [frame_codec.cut_log(text) for text in done.logs]
         return Report(self._worker_id, done.job_ids, done.attempts, done.outputs, logs, self)
 

@@ -138,7 +138,9 @@ class WorkerConnection:
     # -- Sink: called by the registry, never blocks ------------------------------------------------
 
     def send_jobs(self, jobs: Assigned) -> None:
+        """Sends assigned jobs to the worker, which receives them in `StreamLink._read`."""
         groups, rows = jobs.columns() if self._accepts_columns else ([], jobs.rows())
+        # Adapt the jobs to the worker's tenant and to what its release understands.
         if not self._accepts_woken:
             rows = self._without_functions(rows)
         if self._prefix:
@@ -429,7 +431,7 @@ class WorkerConnection:
     async def _on_results(self, frame: Results) -> None:
         """Queues results for commit, and stops reading while too many are waiting."""
         if frame.credit:
-            # The slots are free whatever becomes of the commit.
+            # Restore the credit now, because the worker's slots are free even if the commit fails.
             self._registry.grant(self.worker_id, frame.credit)
         committer = self._committer
         assert committer is not None
@@ -530,7 +532,7 @@ class FrameQueue:
         self._timer: asyncio.TimerHandle | None = None
 
     def put(self, frame: bytes) -> None:
-        """Queues a frame behind all others."""
+        """Sends a small frame at once if the connection is idle, and otherwise queues it."""
         if self.closing:
             return
         if self._is_idle and len(frame) <= AT_ONCE_BYTES and self._send_now(frame):

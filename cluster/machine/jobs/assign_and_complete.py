@@ -75,53 +75,53 @@ def _by_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
 
 @reduces(CompleteJobs)
 def complete_jobs(state: State, command: CompleteJobs, effects: Effects) -> Result | Steps[Result]:
+    """Complete the jobs whose success one worker has reported."""
     holders = [command.worker_id] * len(command.job_ids)
     if len(holders) > AT_ONCE:
         return _complete_in_steps(state, command, holders, effects)
     return _completed(command, _record_completions(state, command, holders, effects))
 
 
-@reduces(CompleteMany)
-def complete_many(state: State, command: CompleteMany, effects: Effects) -> Result | Steps[Result]:
-    holders = _by_job(command.worker_ids, command.counts)
-    if len(holders) > AT_ONCE:
-        return _complete_in_steps(state, command, holders, effects)
-    return _completed(command, _record_completions(state, command, holders, effects))
-
-
-def _completed(command: CompleteJobs | CompleteMany, refused: list[int]) -> Result:
-    """Build the result of a completion. `refused` holds indexes into the command's lists."""
-    if not refused:
-        return NONE_REFUSED
-    if isinstance(command, CompleteJobs):
-        return Settled([command.job_ids[place] for place in refused])
-    codes = [0] * len(command.job_ids)
-    for place in refused:
-        codes[place] = Rejected.STALE_ATTEMPT
-    return PerJob(codes)
-
-
-def _complete_in_steps(
+def _record_completions(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
-) -> Steps[Result]:
-    refused: list[int] = []
-    for start in range(0, len(holders), AT_ONCE):
-        if start:
-            yield
-        some = slice(start, start + AT_ONCE)
-        part = CompleteJobs(
-            0, command.job_ids[some], command.attempts[some],
-            command.outputs and command.outputs[some], command.logs and command.logs[some],
-        )  # fmt: skip
-        refused += [start + at for at in _record_completions(state, part, holders[some], effects)]
-    return _completed(command, refused)
+) -> list[int]:
+    """Complete jobs, clean up their side tables, and update the counters once per run of similar
+    jobs. Returns the refused indexes."""
+    jobs, ids, runs, refused = _complete(state, command, holders, effects)
+    tables = state.tables
+    # These tables belong to optional features. An ordinary job is in none of them.
+    if has_any(tables.job_notes.by_job, ids):
+        take_notes(tables, effects.jobs_finished, len(jobs))
+    if has_any(tables.checkpoints.states, ids):
+        for job in jobs:
+            tables.checkpoints.drop(job.id)
+    if has_any(tables.functions.by_job, ids):
+        state.end_functions(jobs, effects)
+    if len(tables.breakers):
+        for job in jobs:
+            circuit_breakers.succeed(state, job)
+    if has_any(tables.job_keys.jobs, ids):
+        tables.job_keys.complete(jobs)
+    for kind, timer, count in runs:
+        if timer is not None:
+            state.timers.drop(timer, count)
+        kind.queue.running -= count
+        kind.task.running -= count
+        if tables.tenants_running:
+            tables.count_tenant(kind, -count)
+        kind.jobs -= count
+        state.totals.completed += count
+        if not kind.jobs:
+            tables.forget_spec(kind)
+    return refused
 
 
 @bulk_fast_paths.complete.before
 def _complete(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
 ) -> Completed:
-    """Remove the jobs whose success the workers in `holders` report, and announce their ends."""
+    """Remove each job whose report matches its current attempt and worker, and add a `Finished` to
+    the effects. The worker id 0 matches any worker."""
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
     live, workers = tables.jobs, tables.workers
     outputs, logs, needs_of = command.outputs, command.logs, finder(tables)
@@ -170,34 +170,37 @@ def _complete(
     return done, {job.id for job in done}, runs, refused
 
 
-def _record_completions(
+@reduces(CompleteMany)
+def complete_many(state: State, command: CompleteMany, effects: Effects) -> Result | Steps[Result]:
+    holders = _by_job(command.worker_ids, command.counts)
+    if len(holders) > AT_ONCE:
+        return _complete_in_steps(state, command, holders, effects)
+    return _completed(command, _record_completions(state, command, holders, effects))
+
+
+def _completed(command: CompleteJobs | CompleteMany, refused: list[int]) -> Result:
+    """Build the result of a completion. `refused` holds indexes into the command's lists."""
+    if not refused:
+        return NONE_REFUSED
+    if isinstance(command, CompleteJobs):
+        return Settled([command.job_ids[place] for place in refused])
+    codes = [0] * len(command.job_ids)
+    for place in refused:
+        codes[place] = Rejected.STALE_ATTEMPT
+    return PerJob(codes)
+
+
+def _complete_in_steps(
     state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
-) -> list[int]:
-    """Complete jobs, clean up their side tables, and update the counters once per run of similar
-    jobs. Returns the refused indexes."""
-    jobs, ids, runs, refused = _complete(state, command, holders, effects)
-    tables = state.tables
-    if has_any(tables.job_notes.by_job, ids):
-        take_notes(tables, effects.jobs_finished, len(jobs))
-    if has_any(tables.checkpoints.states, ids):
-        for job in jobs:
-            tables.checkpoints.drop(job.id)
-    if has_any(tables.functions.by_job, ids):
-        state.end_functions(jobs, effects)
-    if len(tables.breakers):
-        for job in jobs:
-            circuit_breakers.succeed(state, job)
-    if has_any(tables.job_keys.jobs, ids):
-        tables.job_keys.complete(jobs)
-    for kind, timer, count in runs:
-        if timer is not None:
-            state.timers.drop(timer, count)
-        kind.queue.running -= count
-        kind.task.running -= count
-        if tables.tenants_running:
-            tables.count_tenant(kind, -count)
-        kind.jobs -= count
-        state.totals.completed += count
-        if not kind.jobs:
-            tables.forget_spec(kind)
-    return refused
+) -> Steps[Result]:
+    refused: list[int] = []
+    for start in range(0, len(holders), AT_ONCE):
+        if start:
+            yield
+        some = slice(start, start + AT_ONCE)
+        part = CompleteJobs(
+            0, command.job_ids[some], command.attempts[some],
+            command.outputs and command.outputs[some], command.logs and command.logs[some],
+        )  # fmt: skip
+        refused += [start + at for at in _record_completions(state, part, holders[some], effects)]
+    return _completed(command, refused)

@@ -28,6 +28,7 @@ def assign_new(state: State, command: AssignNew, effects: Effects) -> Result:
 
 @reduces(AssignSubmitted)
 def assign_submitted(state: State, command: AssignSubmitted, effects: Effects) -> Result:
+    """Assign jobs that earlier commands of this entry have created."""
     results, ids = state.results, list[int]()
     for offset in command.offsets:
         result = results[-offset] if 0 < offset <= len(results) else None

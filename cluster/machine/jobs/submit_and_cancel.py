@@ -42,6 +42,7 @@ ROWS_AT_ONCE = 1_000  # yield after a mixed group that is larger than this
 
 @reduces(SubmitJobs)
 def submit_jobs(state: State, command: SubmitJobs, effects: Effects) -> Result | Steps[Result]:
+    """Create jobs and return their ids. A known idempotency key returns the earlier result."""
     state.new_jobs, state.submitted = NO_JOBS, None
     if command.request_key:
         answered = unique_and_idempotency_keys.find_request(state, command)
