@@ -340,7 +340,7 @@ class Fleet:
     async def settled(self) -> None:
         """All that was said is booked."""
         while (  # noqa: ASYNC110  (virtual time)
-            self._tasks or any(worker.intake.items for worker in self.workers)
+            self._tasks or any(worker.intake.unacknowledged for worker in self.workers)
         ):
             await asyncio.sleep(COMMIT_S)
 

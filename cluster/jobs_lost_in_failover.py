@@ -224,7 +224,7 @@ class Losses:
             job = finished.job
             if job.id not in self.jobs:
                 action = "runs_again" if job.id < first_id else "recreated"
-                self._note_job(job.id, job.kind.spec, job.created_ms, action)
+                self._note_job(job.id, job.spec_row.spec, job.created_ms, action)
             self.jobs[job.id].status = lifecycle.STATUS[job.state]
             if job.attempt:
                 self._started.add(job.id)
@@ -237,7 +237,7 @@ class Losses:
             schedule_id or None,
         )  # fmt: skip
 
-    def settle(self, *, with_finished: bool, now_ms: int) -> None:
+    def refresh(self, *, with_finished: bool, now_ms: int) -> None:
         """Bring the statuses up to date, and leave out of the export what has ended."""
         for job_id, job in sorted(self.jobs.items()):  # A parent comes before its children.
             if (view := views.job(self._state, job_id)) is not None:
@@ -249,7 +249,7 @@ class Losses:
             if is_over and job.action in ("exported", "manual") and not with_finished:
                 job.action = "finished"
             if job.action == "exported":
-                self._settle_times(job_id, now_ms)
+                self._drop_past_times(job_id, now_ms)
             else:
                 self.requests.pop(job_id, None)
         for workflow_id, lost in self.workflows.items():
@@ -275,7 +275,7 @@ class Losses:
             return ""
         return "lost_workflow" if parent.action == "lost_workflow" else "recreated"
 
-    def _settle_times(self, job_id: int, now_ms: int) -> None:
+    def _drop_past_times(self, job_id: int, now_ms: int) -> None:
         """Remove the times that have passed from a request, because the cluster refuses them."""
         request, (run_at_ms, expires_ms) = self.requests[job_id], self._times[job_id]
         if run_at_ms <= now_ms:
@@ -415,7 +415,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         keys = TenantKeys(os.environ.get("QUORATE_ENCRYPTION_KEY"), args.encryption_key_file)
         known = msgspec.json.decode(args.foundings, type=list[Founding])
         losses, summary = find_losses(args.folders, known, keys, args.incarnation)
-        losses.settle(with_finished=args.with_finished, now_ms=int(time.time() * 1000))
+        losses.refresh(with_finished=args.with_finished, now_ms=int(time.time() * 1000))
         _export(args.export, losses.requests)
         _export(args.export_workflows, losses.workflow_requests)
     except KeyMissing as error:

@@ -75,7 +75,9 @@ async def _serve(settings: Settings) -> int:
     scarce = shortage(settings.connections_expected)
     if scarce is not None:
         log.warning(scarce)
-    node = Node(settings, on_stuck=exit_process, once_serving=_settle_memory, on_fatal=exit_process)
+    node = Node(
+        settings, on_stuck=exit_process, once_serving=_collect_and_freeze, on_fatal=exit_process
+    )
     stop = asyncio.Event()
     sys.setswitchinterval(SWITCH_S)
     loop = asyncio.get_running_loop()
@@ -94,7 +96,7 @@ async def _serve(settings: Settings) -> int:
     return 0
 
 
-def _settle_memory() -> None:
+def _collect_and_freeze() -> None:
     gc.unfreeze()  # A node that has founded a new cell starts a second time.
     gc.collect()
     gc.freeze()

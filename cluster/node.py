@@ -33,13 +33,13 @@ from cluster.actors.maintenance.standby_region_monitor import RegionWatch
 from cluster.actors.payloads.command_encryption import Sealer
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.result_waiters import Waiters
-from cluster.actors.proposals.submission_merging import Submissions
+from cluster.actors.proposals.submission_merging import SubmissionBatcher
 from cluster.actors.schedules.fire_time_calculator import Planner
 from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
-from cluster.actors.step_backpressure import StepRoom
+from cluster.actors.step_backpressure import StepCapacity
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockWatch
 from cluster.actors.time.time_corrector import TimeCorrector
@@ -159,7 +159,7 @@ class Node:
             settings.memory_limit_mb,
         )
         self.vitals.queues = self._queues
-        stood_s = self.vitals.loop.stood_s
+        stood_s = self.vitals.loop.stall_seconds
         self.leader_watch = LeaderWatch(self.raft, stood_s, settings.election_min_ms)
         self.metrics.add_gauges(self.vitals.gauges)
         self.metrics.add_gauges(self.raft.step_store.gauges)
@@ -216,9 +216,9 @@ class Node:
         self.services = Services(
             settings, clock, self.raft, self.proposer, self.registry, self.polls, self.waiters,
             self.live, self.history, self.metrics, self.clocks, Planner(self.raft, clock),
-            Submissions(self.proposer, self.immediate), source, self.upgrades, self.vitals,
+            SubmissionBatcher(self.proposer, self.immediate), source, self.upgrades, self.vitals,
             self.fetcher, RemovalCheck(self.raft, self.history, self.fetcher), self.corrector,
-            self.ready_queues, self.series, self.closures, backup_scheduler=backup_scheduler,
+            self.ready_queues, self.series, self.pause_intervals, backup_scheduler=backup_scheduler,
             region_watch=region_watch,
         )  # fmt: skip
         self.serving = ApiServers(self.services)
@@ -242,7 +242,7 @@ class Node:
     def _measure(self) -> None:
         self._feed(self.ready_queues)
         self._feed(self.metrics)
-        self.series, self.closures = TimeSeries(self.raft), PauseIntervals(self.raft)
+        self.series, self.pause_intervals = TimeSeries(self.raft), PauseIntervals(self.raft)
         leading = LeaderMetrics(
             lambda: self.raft.is_leader, lambda: self.raft.state, self.ready_queues,
             self.clock.now_ms, self.settings.data,
@@ -260,7 +260,9 @@ class Node:
         )
         on_time = PromptLauncher(raft, proposer, clock, self.immediate)
         self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max)
-        self.step_pruner = DeadStepPruner(raft, proposer, StepRoom(lambda: raft.state, settings))
+        self.step_pruner = DeadStepPruner(
+            raft, proposer, StepCapacity(lambda: raft.state, settings)
+        )
         return Supervisor(
             [
                 self.corrector,
@@ -417,7 +419,7 @@ class Node:
             Destinations.of(self.settings.backup_folder, self.settings.backup_store),
         )
         observe_timer(self.raft.consensus, self.vitals.loop.on_timer)
-        self.history_recorder.settle()
+        self.history_recorder.resume_after_snapshot()
         self.leader_watch.start()
         self.watches.start()
         try:

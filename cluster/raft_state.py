@@ -29,7 +29,7 @@ from cluster.consensus.read_only_views import Health, applied_members, health_of
 from cluster.consensus_settings import api_url, members_of
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine import splits
-from cluster.machine.apply import Strictness, apply_in_steps
+from cluster.machine.apply import Strictness, apply_batch_in_steps
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Steps, at_once
@@ -118,7 +118,7 @@ class RaftState:
             self.state.switch_off_fast_paths()
         self._on_fatal = config.on_fatal
         self.step_store = StepStore(config.data_dir, self._on_disk_broken)
-        self._is_refused = self._is_broken = False
+        self._has_stopped_applying = self._is_broken = False
         self.node_id = config.node_id
         self._applied_index = 0
         self._entry_boundary = asyncio.Event()
@@ -214,47 +214,47 @@ class RaftState:
     def apply_in_steps(self, entry: bytes, index: int) -> Steps[object]:
         """Apply one committed entry, yielding to the event loop if it is large. At a yield, jobs
         that the entry finished may be neither in the state nor in the history."""
-        steps = self._apply(entry, index)
+        steps = self._apply_and_notify(entry, index)
         try:
             next(steps)
         except StopIteration as done:  # Most entries never yield.
             return done.value
         return (yield from self._continue_large_entry(steps))
 
-    def _apply(self, entry: bytes, index: int) -> Steps[object]:
+    def _apply_and_notify(self, entry: bytes, index: int) -> Steps[object]:
         """Decode an entry, apply its commands, and pass the effects to the listeners."""
         try:
             is_large = len(entry) > LARGE_BYTES
             batch = (yield from decode_in_steps(entry)) if is_large else decode_batch(entry)
         except msgspec.MsgspecError:
             return self._reject_undecodable(index)
-        if self._is_refused:
+        if self._has_stopped_applying:
             return None
-        results, effects = yield from apply_in_steps(self.state, batch)
+        results, effects = yield from apply_batch_in_steps(self.state, batch)
         if self.state.level != self.feature_level:
             self._adopt_level()
-        if self._is_refused:
+        if self._has_stopped_applying:
             return None
         functions = self.state.tables.functions
         if functions.fresh_bytes or functions.freed_bytes:
             self.step_store.after_entry(functions)
         self._applied_index = index
-        for turn in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
-            if turn is None:
+        for delivery in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
+            if delivery is None:
                 yield
             else:
-                self._notify(*turn, index)
+                self._notify(*delivery, index)
         if self.state.setbacks != self._setbacks:
             self._rebuild_derived_state()
         for listener in self._entry_listeners:
             listener(index, self.state.digest, entry)
         return results
 
-    def _notify(self, concerned: Iterable[Subscription], effects: Effects, index: int) -> None:
+    def _notify(self, subscriptions: Iterable[Subscription], effects: Effects, index: int) -> None:
         """Call listeners that have registered with `on_effects`. For example, `HistoryRecorder`
         stores finished jobs, and `Waiters` wakes the requests that wait for them."""
         is_strict = Strictness.raise_bugs
-        for listener, kinds, _ in concerned:
+        for listener, kinds, _ in subscriptions:
             reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects
             try:
                 listener(reported, index)
@@ -326,7 +326,7 @@ class RaftState:
         """React to a split before any other task sees the state without the moved tenants."""
         self.state.is_splitting, self._split_setbacks = False, self.state.setbacks
         if self.state.is_split_off:
-            self._is_refused, self.split_off_at = True, self._applied_index
+            self._has_stopped_applying, self.split_off_at = True, self._applied_index
         for listener in self._split_listeners:
             listener()
         self._restart_leadership()
@@ -345,7 +345,7 @@ class RaftState:
         for listener in self._level_listeners:
             listener(level)
         if too_new := refusal(level, self.support.highest):
-            self._is_refused = True
+            self._has_stopped_applying = True
             self._on_fatal(too_new)
 
     def allows_regions(self) -> bool:
@@ -361,8 +361,8 @@ class RaftState:
     def _on_disk_broken(self, why: str) -> None:
         """Stop after a scratch file failed; any thread may call this. If a reducer was reading the
         file, this replica has diverged, so it applies no more entries and writes no snapshot."""
-        if not self._is_refused:
-            self._is_refused = self._is_broken = True
+        if not self._has_stopped_applying:
+            self._has_stopped_applying = self._is_broken = True
             self.consensus.fail_soon(why)
 
     def snapshot(self) -> Iterator[bytes]:

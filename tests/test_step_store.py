@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster import scratch_files, step_result_spilling
-from cluster.actors.step_backpressure import StepRoom
+from cluster.actors.step_backpressure import StepCapacity
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
@@ -239,8 +239,8 @@ async def test_a_cancelled_function_may_clean_up_when_others_wait_for_room(
     state = replicas.state
     replicas.save(21_000)
     replicas.tell(AdvanceFunctions(1, [Save(1, 1, 2, Record(b"0", CLEAN_UP))]))
-    assert StepRoom(lambda: state, Settings()).pause_seconds(1) == 0
-    room = StepRoom(lambda: state, Settings(step_results_max_mb=1))
+    assert StepCapacity(lambda: state, Settings()).pause_seconds(1) == 0
+    room = StepCapacity(lambda: state, Settings(step_results_max_mb=1))
     assert room.pause_seconds(1) > 0
     begin_clean_up(state, state.tables.jobs.rows_of([1])[0], "stop", effects_of(state))
     assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
@@ -253,7 +253,7 @@ async def test_turns_pass_on_and_end_before_the_limits_of_the_machine(
     monkeypatch.setattr("cluster.actors.step_backpressure.PERMITS_MAX", 1)
     replicas = Replicas(tmp_path)
     replicas.save(21_000)
-    room = StepRoom(lambda: replicas.state, Settings(step_results_max_mb=1))
+    room = StepCapacity(lambda: replicas.state, Settings(step_results_max_mb=1))
     assert room.pause_seconds(2, takes_turn=False) > 0
     assert (room.pause_seconds(1), room.pause_seconds(2) > 0) == (0, True)
     monkeypatch.setattr("cluster.actors.step_backpressure.TURN_MS", 0)

@@ -44,7 +44,7 @@ def _saving(steps: int) -> Callable[[], Work]:
         )
         while runner.running:
             await outbox.wake.wait()
-            for frame in outbox.frames():
+            for frame in outbox.take_frames():
                 kind, seq, items, *_ = decode(frame)
                 if kind == "begin":
                     outbox.steps.take(Begun(seq, [1] * len(items), [False] * len(items)))
@@ -71,7 +71,7 @@ def _running(jobs: int, at_once: int) -> Callable[[], Work]:
                 HomogeneousJobs("noop", "default", 3_600_000, 3, ids, [1] * at_once, payloads)
             )
             await runner.wait_idle()
-            for _ in outbox.frames():  # one frame with all results
+            for _ in outbox.take_frames():  # one frame with all results
                 said += 1
                 outbox.ack(said)
         assert not outbox.held

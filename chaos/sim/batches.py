@@ -41,7 +41,7 @@ class BatchWorker(SimWorker):
         assert world.batches is not None
         self._batches = world.batches
         self._tools = Tools(spec.slots)
-        self._tools.lend = self._lend
+        self._tools.release_slots = self._lend
         self._lent_slots = 0
         self._executors = self._make_executors()
         self._tasks: dict[Key, asyncio.Task[None]] = {}
@@ -189,7 +189,7 @@ class Batches(Checker):
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         for finished in effects.jobs_finished:
-            job, name = finished.job, finished.job.kind.spec.name
+            job, name = finished.job, finished.job.spec_row.spec.name
             if name not in self._items or finished.error_type == "worker_lost":
                 continue
             item = self._items[name][job.id] = job.payload.decode().strip('"')

@@ -73,7 +73,7 @@ class Submissions(Checker):
             self._world.fail(f"job {job.id} lives or ends again after it was {ended}")
 
     def _see(self, job: Job) -> None:
-        if (job.extra is not None and job.extra.schedule_id) or "flow" in job.kind.spec.tags:
+        if (job.extra is not None and job.extra.schedule_id) or "flow" in job.spec_row.spec.tags:
             return
         first = self._by_payload.setdefault(job.payload, job.id)
         if first != job.id:

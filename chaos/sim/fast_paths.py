@@ -20,7 +20,7 @@ from chaos.sim.checkers import INVARIANTS_EVERY, Checker
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.api.http.fast_connection_acceptor import Acceptor
-from cluster.api.http.fast_result_waits import JobWaits
+from cluster.api.http.fast_result_waits import JobLongPolls
 from cluster.api.jobs.validated_options_cache import PlanCache
 from cluster.api.workers import durable_step_frames
 from cluster.consensus.raft_protocol import Core
@@ -65,9 +65,9 @@ PATHS: dict[str, dict[str, Probe]] = {
     "schedule launch": {"launch promptly": (PromptLauncher, "_decided", bool)},
     "fast connections": {
         "submit": (Acceptor, "try_submit", bool),
-        "wait": (JobWaits, "try_wait", bool),
+        "wait": (JobLongPolls, "try_wait", bool),
     },
-    "cached plans": {"read with a plan": (PlanCache, "read", bool)},
+    "cached plans": {"read with a plan": (PlanCache, "decode_single_job", bool)},
     "step frames": {"save steps": (durable_step_frames, "_numbers", any)},
     "short runs of Raft": {
         "one message": (Core, "try_fast_path", bool),
@@ -122,7 +122,7 @@ def contents(state: State) -> list[object]:
         job = state.tables.jobs[job_id]
         columns = job_columns([job], [0])
         columns.timers = 0
-        found.append((job.kind.spec, columns))
+        found.append((job.spec_row.spec, columns))
     return found
 
 

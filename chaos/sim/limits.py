@@ -171,7 +171,7 @@ class LimitsKept(Checker):
 
 
 def _subjects(state: State, job: Job) -> list[Subject]:
-    spec = job.kind.spec
+    spec = job.spec_row.spec
     named = [Subject("queue", spec.queue), Subject("task", spec.name)]
     return named + [key.subject for key in state.tables.job_keys.of(job.id)]
 

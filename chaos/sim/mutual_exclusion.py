@@ -141,7 +141,7 @@ class MutualExclusion(Checker):
 
 
 def _held(state: State, job: Job) -> Held:
-    tables, spec = state.tables, job.kind.spec
+    tables, spec = state.tables, job.spec_row.spec
     places: Counter[Subject] = Counter()
     most: dict[Subject, int] = {}
     turn, wants = tables.lock_queues.get(job.id), tables.job_keys.wants(job.id)

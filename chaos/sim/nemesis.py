@@ -282,7 +282,7 @@ class Nemesis:
         self.stopped = True
         world = self.world
         latest_ms = self._latest_ms()  # who starts below has to read its log first
-        world.ledger.mend()
+        world.ledger.clear_faults()
         for node in world.nodes.values():
             self.heal(node)
             node.boot()

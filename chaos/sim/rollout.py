@@ -61,7 +61,7 @@ class OlderState(RaftState):
         commands = batch.commands
         for at, raw in enumerate(commands):
             command = command_of(raw)
-            if COMMAND_LEVELS[command] > self.support.highest and not self._is_refused:
+            if COMMAND_LEVELS[command] > self.support.highest and not self._has_stopped_applying:
                 self.met(f"{command.__name__}, of level {COMMAND_LEVELS[command]}")
                 commands[at] = UNKNOWN
         return encode_entry(batch.epoch, batch.now_ms, commands, batch.setbacks)

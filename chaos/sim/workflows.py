@@ -210,8 +210,8 @@ class Flows(Checker):
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         self.moments.look(node)
         for job in ready_rows(effects):
-            if FLOW in job.kind.spec.tags and len(job.kind.spec.tags) > 1:
-                self._created.setdefault(job.kind.spec.tags[-1], set()).add(job.id)
+            if FLOW in job.spec_row.spec.tags and len(job.spec_row.spec.tags) > 1:
+                self._created.setdefault(job.spec_row.spec.tags[-1], set()).add(job.id)
         for row in node.raft.state.tables.locks.rows():
             taken = sum(holder.places for holder in row.holders)
             if taken > SIZES.get(row.name, 1):

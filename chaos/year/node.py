@@ -57,7 +57,7 @@ class FastNode(SingleNode):
         self.wall, self._buffer = clock, _Buffer()
         self.assemble(seed=0)
         self.state = self.raft.state
-        self.metrics.is_behind = False  # Otherwise `/metrics` would leave out the queues.
+        self.metrics.is_catching_up = False  # Otherwise `/metrics` would leave out the queues.
         self.raft.on_effects(self._write)
         path = folder / "history.sqlite"
         self.writer, self.reader = Store(path), Store(path, READER_CACHE_BYTES)

@@ -104,12 +104,12 @@ class Workload:
     def _book(self, *commands: Command) -> Effects:
         effects = self._node.book(*commands)
         for job in ready_rows(effects):
-            name = job.kind.spec.name
+            name = job.spec_row.spec.name
             if name != "ignored" and not (name == "tried-once" and job.attempt):
                 self._ready.append(job.id)
         self._due += effects.schedules_due
         for finished in effects.jobs_finished:
-            self.ended[f"{finished.job.kind.spec.name} {finished.error_type}".strip()] += 1
+            self.ended[f"{finished.job.spec_row.spec.name} {finished.error_type}".strip()] += 1
         return effects
 
     def _work(self) -> None:
@@ -128,7 +128,7 @@ class Workload:
 
     def _run(self, job_ids: list[int]) -> None:
         started = self._book(AssignJobs(1, job_ids)).jobs_assigned
-        runs = [(job.id, job.attempt, job.kind.spec.name) for job in started]
+        runs = [(job.id, job.attempt, job.spec_row.spec.name) for job in started]
         self._node.wall.advance(RUN_MS)
         retry_ms = self._node.wall.now_ms() + RETRY_MS
         failures = [

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from msgspec import Struct
 
 from cluster.actors.proposals.quota_reservations import QuotaReservations
-from cluster.actors.step_backpressure import StepRoom
+from cluster.actors.step_backpressure import StepCapacity
 from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.insight.scaling.recommendation_service import Scaling
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from cluster.actors.payloads.tenant_key_cache import DataKeys
     from cluster.actors.proposals.proposer import Proposer
     from cluster.actors.proposals.result_waiters import Waiters
-    from cluster.actors.proposals.submission_merging import Submissions
+    from cluster.actors.proposals.submission_merging import SubmissionBatcher
     from cluster.actors.schedules.fire_time_calculator import Planner
     from cluster.actors.time.clock_skew_monitor import ClockWatch
     from cluster.actors.time.time_corrector import TimeCorrector
@@ -188,7 +188,7 @@ class Services:
     metrics: Metrics
     clocks: ClockWatch
     planner: Planner
-    submissions: Submissions
+    submissions: SubmissionBatcher
     backups: Source
     upgrades: Upgrader
     vitals: Vitals
@@ -211,8 +211,8 @@ class Services:
     region_watch: RegionWatch | None = None
 
     def __post_init__(self) -> None:
-        self.step_room = StepRoom(lambda: self.raft.state, self.settings)
-        self.metrics.add_gauges(self.step_room.gauges)
+        self.step_capacity = StepCapacity(lambda: self.raft.state, self.settings)
+        self.metrics.add_gauges(self.step_capacity.gauges)
         self.scaling = Scaling(
             self.raft, self.ready, self.registry, self.clock, self.history.totals,
             self.settings.scaling_target_seconds,

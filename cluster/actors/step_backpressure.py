@@ -46,7 +46,7 @@ class Permit(NamedTuple):
     since_ms: int
 
 
-class StepRoom:
+class StepCapacity:
     """Decides from the local state whether there is space for more step results. The state machine
     limits the bytes in memory, and the setting `step_results_max_mb` limits the total."""
 
@@ -57,7 +57,7 @@ class StepRoom:
         self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
         self._permits: dict[str, dict[int, Permit]] = {}  # by tenant and job
 
-    def share(self, size: int, large: int) -> float:
+    def fraction_used(self, size: int, large: int) -> float:
         """Return the fraction of the cluster's limit that `size` bytes of records use, if `large`
         of those bytes are in large values."""
         in_memory = size - large if self._state().level >= ISOLATION else size
@@ -73,7 +73,7 @@ class StepRoom:
         functions = self._state().tables.functions
         sizes, large = functions.bytes_of, functions.large
         fills = (
-            self.share(
+            self.fraction_used(
                 functions.size_bytes + sizes[name] // SHARE,
                 large.total + large.by_owner.get(name, 0) // SHARE,
             )
@@ -98,7 +98,7 @@ class StepRoom:
     def is_below_watermarks(self) -> bool:
         """A quick check that no tenant can have reached a mark."""
         functions = self._state().tables.functions
-        used = self.share(functions.size_bytes, functions.large.total)
+        used = self.fraction_used(functions.size_bytes, functions.large.total)
         return max(used + used / SHARE, self._disk_fill()) < NEW_FUNCTIONS_MARK
 
     def pause_seconds(self, job_id: int, *, takes_turn: bool = True) -> float:

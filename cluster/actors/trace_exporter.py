@@ -74,7 +74,7 @@ class TraceExporter(Actor):
     async def on_stop(self) -> None:
         with suppress(Exception):  # A last flush, with a short timeout.
             async with asyncio.timeout(SEND_S):
-                await self._send_some()
+                await self._send_batch()
         await self._outgoing.close()
 
     def _rest(self) -> None:
@@ -93,7 +93,7 @@ class TraceExporter(Actor):
         try:
             if self._raft.is_leader:
                 for _ in range(REQUESTS_AT_ONCE):
-                    if not await self._send_some():
+                    if not await self._send_batch():
                         break
             else:
                 self._forget()
@@ -105,7 +105,7 @@ class TraceExporter(Actor):
         while self._ended and self._ended[0].finished_ms < before_ms:
             self._ended.popleft()
 
-    async def _send_some(self) -> bool:
+    async def _send_batch(self) -> bool:
         """Send one batch. Return whether the caller may send another."""
         some = list(islice(self._ended, JOBS_AT_ONCE))
         now_s = asyncio.get_running_loop().time()
@@ -196,7 +196,7 @@ _encode = msgspec.json.encode
 
 def spans_of(finished: Finished, seed: str) -> Iterator[Span]:
     job, extra = finished.job, finished.job.extra
-    spec, status = job.kind.spec, lifecycle.STATUS[job.state]
+    spec, status = job.spec_row.spec, lifecycle.STATUS[job.state]
     about = {"system": "quorate", "queue": spec.queue, "job": str(job.id), "task": spec.name}
     error = finished.error_type if job.state == lifecycle.FAILED else ""
     attributes = {**about, "status": status, "error": error}

@@ -17,7 +17,7 @@ from cluster.actors.alerts.conditions_and_transitions import (
 from cluster.actors.alerts.incident_commands import acknowledgement, ends
 from cluster.actors.alerts.watched_values import RUN_FAILED
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import require_below_count_limit
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -86,9 +86,9 @@ class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
 def _incident(services: Services, row: Incident) -> IncidentView:
     response = responses(services.raft.state).of(row.id)
     # The notification jobs belong to the cluster.
-    job_ids = () if WHO.get().tenant else row.job_ids
+    job_ids = () if PRINCIPAL.get().tenant else row.job_ids
     quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
-    text = RUN_FAILED if quotes_output and not WHO.get().sees_payloads else row.text
+    text = RUN_FAILED if quotes_output and not PRINCIPAL.get().sees_payloads else row.text
     return IncidentView(
         str(row.id), without_tenant(row.alert), without_tenant(row.subject) or None, text,
         time_field(row.began_ms), time_field(row.fired_ms), time_field(row.notified_ms),
@@ -134,7 +134,7 @@ def _find(call: Call[Any, Any]) -> Alert:
 
 @routes.add("GET", "/v1/alerts", "List the alerts by name", need=READ_TENANT)
 async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
-    rows, prefix = list(alerts(call.services.raft.state).rows()), WHO.get().prefix
+    rows, prefix = list(alerts(call.services.raft.state).rows()), PRINCIPAL.get().prefix
     open_incidents = _open(call.services)
     own_rows = (row for row in rows if row.name.startswith(prefix))
     answers = (_answer(call.services, row, open_incidents.get(row.name, ())) for row in own_rows)
@@ -188,7 +188,7 @@ async def delete_alert(call: Call[None, Query]) -> None:
 
 @routes.add("GET", "/v1/incidents", "List incidents, newest first", need=READ_TENANT)
 async def list_incidents(call: Call[None, PageQuery]) -> Page[IncidentView]:
-    limit, cursor, prefix = call.query.limit, call.query.cursor, WHO.get().prefix
+    limit, cursor, prefix = call.query.limit, call.query.cursor, PRINCIPAL.get().prefix
     before = place_in(cursor, b"i", int) if cursor else None
     rows = [
         row
@@ -213,7 +213,7 @@ async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
     require_level(services.raft.feature_level, ISOLATION, "acknowledging an incident needs")
     row = _find_incident(call)
     if row.fired_ms and not row.over_ms and not _is_acknowledged(services, row):
-        by = WHO.get().label or "somebody without a key"
+        by = PRINCIPAL.get().label or "somebody without a key"
         await services.proposer.propose(acknowledgement(services.raft.state, row, by))
         row = _find_incident(call)
     if not _is_acknowledged(services, row):
@@ -231,7 +231,7 @@ def _is_acknowledged(services: Services, row: Incident) -> bool:
 def _find_incident(call: Call[Any, Any]) -> Incident:
     text = call.path("incident_id")
     row = incidents(call.services.raft.state).by_id.get(job_id_of(text) or 0)
-    if row is None or not row.alert.startswith(WHO.get().prefix):
+    if row is None or not row.alert.startswith(PRINCIPAL.get().prefix):
         raise ProblemError(
             "unknown_incident",
             f"no alert incident has the id {text:.40}; `quorate alerts incidents` lists the ids",
@@ -295,7 +295,7 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
     given = [
         (scope, getattr(request, scope)) for scope in SCOPES if getattr(request, scope) is not None
     ]
-    if not given and watch.is_subject_optional and not WHO.get().tenant:
+    if not given and watch.is_subject_optional and not PRINCIPAL.get().tenant:
         return "", ""
     if len(given) != 1:
         scopes = ", ".join(watch.scopes)
@@ -324,7 +324,7 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
         raise validation_error("/schedule", f"there is no schedule {subject!r}")
     elif scope == "checkin" and checkins(services.raft.state).find(with_tenant(subject)) is None:
         raise validation_error("/checkin", f"there is no check-in {subject!r}")
-    if scope == "task" and WHO.get().tenant:
+    if scope == "task" and PRINCIPAL.get().tenant:
         if request.watch in ("workers", "workers_lost"):
             raise validation_error(
                 "/task",

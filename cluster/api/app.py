@@ -124,7 +124,11 @@ class _Edge:
             raise
         except Exception as error:
             problem = self._misaddressed(request, error) or problem_of(error)
-            if problem is None and isinstance(error, ConnectionError) and _is_gone(request):
+            if (
+                problem is None
+                and isinstance(error, ConnectionError)
+                and _has_disconnected(request)
+            ):
                 log.debug("%s %s: the client left before its answer", request.method, request.path)
                 problem = ProblemError(
                     "bad_request",
@@ -199,5 +203,5 @@ def _reads_history(request: web.Request) -> bool:
     return row is not None and row.past
 
 
-def _is_gone(request: web.Request) -> bool:
+def _has_disconnected(request: web.Request) -> bool:
     return request.transport is None or request.transport.is_closing()

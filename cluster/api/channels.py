@@ -13,7 +13,7 @@ from cluster.actors.alerts.notification_formats import UNREADABLE, Message, libr
 from cluster.actors.alerts.notification_sender import NotSent, decrypted_channel
 from cluster.actors.alerts.notification_worker import delivery_note
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import require_below_count_limit
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -65,11 +65,11 @@ def _server(row: Channel) -> str | None:
 
 def channel_warnings(services: Services) -> list[str]:
     """Returns warnings about the caller's channels that may not deliver alerts."""
-    state, who = services.raft.state, WHO.get()
-    if who.queues and not who.tenant:
+    state, principal = services.raft.state, PRINCIPAL.get()
+    if principal.queues and not principal.tenant:
         return []
     warnings = []
-    if len(channels(state)) and not who.tenant:
+    if len(channels(state)) and not principal.tenant:
         kinds: tuple[Kind, ...] = ("queue", "task")
         for kind, name in zip(kinds, MESSAGES, strict=True):
             if (control := views.control(state, kind, name)).paused_ms:
@@ -77,7 +77,7 @@ def channel_warnings(services: Services) -> list[str]:
                 warnings.append(
                     f"alert notifications are paused{why}: run `quorate {kind}s resume {name}`"
                 )
-    rows = [row for row in channels(state).rows() if row.name.startswith(who.prefix)]
+    rows = [row for row in channels(state).rows() if row.name.startswith(principal.prefix)]
     broken = [row for row in rows if row.broken_ms]
     for row in broken[:WARNINGS_MAX]:
         since = time_text(row.broken_ms)
@@ -109,7 +109,7 @@ def _find(call: Call[Any, Any]) -> Channel:
 
 @routes.add("GET", "/v1/channels", "List the channels by name", need=READ_TENANT)
 async def list_channels(call: Call[None, Query]) -> Items[ChannelView]:
-    rows, prefix = channels(call.services.raft.state).rows(), WHO.get().prefix
+    rows, prefix = channels(call.services.raft.state).rows(), PRINCIPAL.get().prefix
     return Items[ChannelView](
         [_answer(call.services, row) for row in rows if row.name.startswith(prefix)]
     )

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from cluster.actors.payloads.encryption_envelopes import GONE
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -63,11 +63,11 @@ def _answer(call: Call[Any, Any], row: Checkin) -> CheckinView:
     trigger, planner = row.plan.triggers[0], call.services.planner
     return CheckinView(
         without_tenant(row.name), row.condition(planner.now_ms), time_field(row.due_ms),
-        time_field(row.heard_ms), _path(row) if WHO.get().may(OPERATE_TENANT) else None,
+        time_field(row.heard_ms), _path(row) if PRINCIPAL.get().may(OPERATE_TENANT) else None,
         trigger.cron or None, seconds_or_none(trigger.every_ms), row.plan.timezone,
         row.grace_ms / 1000, seconds_or_none(row.longest_ms), row.note, time_field(row.began_ms),
-        seconds_or_none(row.took_ms), row.message if WHO.get().sees_payloads else "", row.version,
-        time_field(row.changed_ms),
+        seconds_or_none(row.took_ms), row.message if PRINCIPAL.get().sees_payloads else "",
+        row.version, time_field(row.changed_ms),
     )  # fmt: skip
 
 

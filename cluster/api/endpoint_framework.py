@@ -134,7 +134,7 @@ class Call(Generic[B, Q]):
     def singleton(self, kind: type[T]) -> T:
         return self.request.app[KEPT].of(kind)
 
-    def is_gone(self) -> bool:
+    def has_disconnected(self) -> bool:
         """Returns whether the client has disconnected."""
         transport = self.request.transport
         return transport is None or transport.is_closing()

@@ -11,7 +11,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Routes
@@ -79,7 +79,7 @@ async def _compute(call: Call[None, ForecastQuery], question: ForecastParameters
     task = asyncio.ensure_future(asked)
     try:
         while not (await asyncio.wait([task], timeout=CHECK_INTERVAL_S))[0]:
-            if call.is_gone():
+            if call.has_disconnected():
                 raise ProblemError(
                     "overloaded", "the forecast was cancelled because the client disconnected"
                 )
@@ -101,8 +101,8 @@ def _question(query: ForecastQuery) -> ForecastParameters:
     wanted = [_parse_pool_size(text) for text in query.pool]
     if query.workers is not None:
         wanted.append(RequestedSize("", query.workers))
-    who, without = WHO.get(), frozenset(map(_left_out, query.without))
-    viewer = Viewer(who.visible_queues, who.prefix)
+    principal, without = PRINCIPAL.get(), frozenset(map(_left_out, query.without))
+    viewer = Viewer(principal.visible_queues, principal.prefix)
     return ForecastParameters(round(query.hours * HOUR_MS), tuple(wanted), without, viewer)
 
 
@@ -127,7 +127,7 @@ def _left_out(text: str) -> tuple[str, str]:
             "colon and a name, as in queue:mail",
         )
     if kind == "task":
-        tenant = WHO.get().tenant
+        tenant = PRINCIPAL.get().tenant
         return kind, named(tenant, name) if tenant else name
     return kind, with_tenant(name)
 

@@ -13,10 +13,10 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.api.access.payload_redaction import shown_error
+from cluster.api.access.payload_redaction import visible_error
 from cluster.api.access.queue_scope import unique_key_of
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.jobs.unique_key_format import shown_key
+from cluster.api.jobs.unique_key_format import key_without_task
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes
@@ -128,10 +128,10 @@ def job_answer(
         time_field(view.started_ms),
         time_field(view.finished_ms),
         worker_text(view.worker_id),
-        shown_error(view.error_message) or None,
+        visible_error(view.error_message) or None,
         view.error_type or None,
         output_json(view.output),
-        unique_key_of(spec.queue, shown_key(view.unique_key)) or None,
+        unique_key_of(spec.queue, key_without_task(view.unique_key)) or None,
         without_tenant(view.schedule_id) or None,
         time_field(view.nominal_ms),
         spec.timeout_ms / 1000,
@@ -188,7 +188,7 @@ def timeline(view: JobView) -> list[TimelineEvent]:
 
 
 def _error_text(error_type: str, message: str) -> str | None:
-    message = shown_error(message)
+    message = visible_error(message)
     return f"{error_type}: {message}".removesuffix(": ") if error_type else message or None
 
 

@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
@@ -185,7 +185,7 @@ def subject_of(call: Call[Any, Any]) -> Subject:
 async def list_limits(call: Call[None, PageQuery]) -> Page[LimitView]:
     services, limit, cursor = call.services, call.query.limit, call.query.cursor
     after = place_in(cursor, b"l", _decode_place) if cursor else ("", "")
-    search = pages.key_limits(services.raft.state, WHO.get().prefix, after, limit + 1)
+    search = pages.key_limits(services.raft.state, PRINCIPAL.get().prefix, after, limit + 1)
     found = await Slices(services.clock).run(search)
     last = found[limit - 1] if len(found) > limit else None
     return Page[LimitView](

@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
@@ -73,7 +73,7 @@ def _name(call: Call[Any, Any]) -> str:
 async def list_locks(call: Call[None, LocksQuery]) -> Page[wire.LockView]:
     limit, cursor = call.query.limit, call.query.cursor
     after = place_in(cursor, b"n", bytes.decode) if cursor else ""
-    search = views.locks(call.services.raft.state, WHO.get().prefix, after, limit + 1)
+    search = views.locks(call.services.raft.state, PRINCIPAL.get().prefix, after, limit + 1)
     rows = await Slices(call.services.clock).run(search)
     more = cursor_of(b"n" + rows[limit - 1].name.encode()) if len(rows) > limit else None
     return Page([_answer(row) for row in rows[:limit]], more)

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, ReadQuery
 from cluster.api.errors import refusal
@@ -71,7 +71,7 @@ async def page_of_rows(
 
     def find(after: str, limit: int) -> Search[list[Any]]:
         yield
-        return table.page(WHO.get().prefix, after, limit)
+        return table.page(PRINCIPAL.get().prefix, after, limit)
 
     return Page(*await page_by_name(call.services, call.query, find, lambda row: row.name, answer))
 

@@ -11,7 +11,7 @@ import hashlib
 from typing import NamedTuple
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.consensus.members.incarnation import is_named
 from cluster.machine.splits import splits
 
@@ -28,7 +28,7 @@ class Marks(NamedTuple):
 def marks_of(services: Services) -> Marks:
     """Returns the caller's prefixes. Both are empty if the cluster's incarnation has no name, as in
     clusters created by older releases."""
-    incarnation, tenant = services.raft.consensus.members().incarnation, WHO.get().tenant
+    incarnation, tenant = services.raft.consensus.members().incarnation, PRINCIPAL.get().tenant
     if not is_named(incarnation):
         return Marks("", "")
     # After a split, this cluster no longer sees every reference to the files that it has written.

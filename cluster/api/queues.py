@@ -13,7 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -80,7 +80,7 @@ async def _answers(services: Services, found: list[QueueView]) -> list[wire.Queu
 
 def name_of(call: Call[Any, Any]) -> str:
     name = call.path("name")
-    if name == EVERY and WHO.get().prefix:
+    if name == EVERY and PRINCIPAL.get().prefix:
         raise ProblemError(
             "validation",
             "a tenant's key cannot address all queues at once: a tenant pauses its queues one by "
@@ -98,7 +98,9 @@ def name_of(call: Call[Any, Any]) -> str:
 async def list_queues(call: Call[None, QueuesQuery]) -> Page[wire.QueueView]:
     services, limit, cursor = call.services, call.query.limit, call.query.cursor
     after = place_in(cursor, b"n", bytes.decode) if cursor else ""
-    search = pages.known_queues(services.raft.state, after, limit + 1, *WHO.get().seen_names())
+    search = pages.known_queues(
+        services.raft.state, after, limit + 1, *PRINCIPAL.get().seen_names()
+    )
     names = await Slices(services.clock).run(search)
     more = cursor_of(b"n" + names[limit - 1].encode()) if len(names) > limit else None
     found = [views.queue(services.raft.state, name) for name in names[:limit]]

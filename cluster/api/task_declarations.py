@@ -16,7 +16,7 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_of
 from cluster.api.access.queue_scope import ANY, served_queues
 from cluster.api.access.role_permissions import WORK
 from cluster.api.access.tenant_name_prefixes import with_tenant
@@ -123,15 +123,16 @@ def _by_tenant(services: Services, queues: Sequence[str]) -> dict[str, tuple[str
         check_label(queue, f"/queues/{place}")
     found: dict[str, set[str]] = {}
     for queue in served_queues(queues):
-        tenant, name = tenant_and_queue(services, queue.removeprefix(WHO.get().prefix))
-        if name != ANY or not WHO.get().queues:  # `red.*` is a name to the dispatcher, no pattern
+        tenant, name = tenant_and_queue(services, queue.removeprefix(PRINCIPAL.get().prefix))
+        # `red.*` is a name to the dispatcher, no pattern
+        if name != ANY or not PRINCIPAL.get().queues:
             found.setdefault(tenant, set()).add(name)
     return {tenant: tuple(sorted(names)) for tenant, names in found.items()}
 
 
 def _is_confined() -> bool:
-    who = WHO.get()
-    return bool(who.queues) and not who.has_tenant
+    principal = PRINCIPAL.get()
+    return bool(principal.queues) and not principal.has_tenant
 
 
 def _checked(
@@ -149,7 +150,7 @@ def _checked(
     try:
         if options.queue is not None:
             check_label(options.queue, "/queue")
-            if not WHO.get().sees(with_tenant(options.queue)):
+            if not PRINCIPAL.get().sees(with_tenant(options.queue)):
                 options = replace(options, queue=None)  # The other options still apply.
         if options.on_success or options.on_failure:
             _require_readable(_encode(options))
@@ -167,7 +168,7 @@ def _checked(
         # A cost may belong to a key that only the submitter knows.
         keys = options.keys or {}
         costs = {key: cost for key, cost in (options.costs or {}).items() if key in keys}
-        served = served_queues(request.queues[:1])[0].removeprefix(WHO.get().prefix)
+        served = served_queues(request.queues[:1])[0].removeprefix(PRINCIPAL.get().prefix)
         fields = {**asdict(options), "queue": served, "costs": costs}
         given = {name: value for name, value in fields.items() if value is not None}
         callback_of(CallbackRequest(name=task, **given), "", services.settings)
@@ -198,10 +199,10 @@ def _require_readable(text: bytes) -> None:
 def _pinned(job: CallbackRequest, request: wire.DeclareRequest) -> CallbackRequest | None:
     """Returns a follow-up job of a queue-limited key with its queues written out, so that no other
     declaration can move it. The result is None if the key may not use one of these queues."""
-    who, declared = WHO.get(), request.tasks.get(job.name or "", NO_OPTIONS)
+    principal, declared = PRINCIPAL.get(), request.tasks.get(job.name or "", NO_OPTIONS)
     queue = job.queue if job.queue is not UNSET else declared.queue or DEFAULT_QUEUE
     inner = {name: _pinned(each, request) for name in FOLLOW_UPS if (each := getattr(job, name))}
-    if not who.sees(who.prefix + queue) or None in inner.values():
+    if not principal.sees(principal.prefix + queue) or None in inner.values():
         return None
     return replace(job, queue=queue, **inner)
 
@@ -213,11 +214,15 @@ def _variant(
     queues: tuple[str, ...],
     options: TaskOptions,
 ) -> Variant:
-    who, prefix = WHO.get(), prefix_of(tenant)
-    if tenant and not who.tenant:
+    principal, prefix = PRINCIPAL.get(), prefix_of(tenant)
+    if tenant and not principal.tenant:
         options = _without_prefix(options, prefix)
     queue = options.queue
-    routes = queue is not None and who.sees(prefix + queue) and who.sees(prefix + DEFAULT_QUEUE)
+    routes = (
+        queue is not None
+        and principal.sees(prefix + queue)
+        and principal.sees(prefix + DEFAULT_QUEUE)
+    )
     confined = _is_confined() and any(getattr(options, name) for name in FOLLOW_UPS)
     release, now_ms = request.release or "", services.clock.now_ms()
     return Variant(queues, options, routes, confined, release, now_ms)
@@ -270,7 +275,7 @@ def _fitting(variants: Variants, tenant: str, offer: Sequence[str]) -> bytes:
     """Returns the definition to store. If it is too large, the queues that were declared longest
     ago are dropped, as far as the key may use them: some programs name a queue after each
     machine."""
-    text, who, prefix = _encode(variants), WHO.get(), prefix_of(tenant)
+    text, principal, prefix = _encode(variants), PRINCIPAL.get(), prefix_of(tenant)
     kept, current = list(variants), {DEFAULT_QUEUE, *offer}
     for place, variant in enumerate(variants):
         excess = len(text) - DEFINITION_BYTES_MAX
@@ -278,7 +283,7 @@ def _fitting(variants: Variants, tenant: str, offer: Sequence[str]) -> bytes:
             break
         queues: list[str] = []
         for queue in variant.queues:
-            is_needed = queue in current or not who.sees(prefix + queue)
+            is_needed = queue in current or not principal.sees(prefix + queue)
             if excess > 0 and not is_needed:
                 excess -= len(queue.encode()) + len('"",')
             else:

@@ -12,9 +12,9 @@ from typing import Any
 from msgspec import UNSET
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
-from cluster.api.access.tenant_name_prefixes import shown_task
+from cluster.api.access.tenant_name_prefixes import task_name_for_caller
 from cluster.api.endpoint_framework import Call, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import time_field
@@ -57,8 +57,8 @@ def _extra_settings(change: wire.NameChange) -> ExtraLimitSettings:
 
 def task_of(call: Call[Any, Any]) -> str:
     """Returns the task in the URL as its pauses and limits name it, with its tenant if any."""
-    given, who, state = call.path("name"), WHO.get(), call.services.raft.state
-    tenant, task = who.tenant, given
+    given, principal, state = call.path("name"), PRINCIPAL.get(), call.services.raft.state
+    tenant, task = principal.tenant, given
     if tenant:
         require_level(state.level, HOLDS, "pausing and limiting the tasks of one tenant needs")
     elif state.level >= HOLDS:
@@ -80,7 +80,7 @@ def task_answer(services: Services, name: str) -> wire.TaskNameView:
     since = time_field(setting.paused_ms)
     limits = *limit_texts(limit), *breaker_texts(services, limit)
     return wire.TaskNameView(
-        shown_task(name), bool(setting.paused_ms), since, setting.note or None, *limits,
+        task_name_for_caller(name), bool(setting.paused_ms), since, setting.note or None, *limits,
         default_queue=queue_view(services, tenant, task),
         declared=declared_views(services, tenant, task),
     )  # fmt: skip
@@ -91,7 +91,7 @@ def task_answer(services: Services, name: str) -> wire.TaskNameView:
 )
 async def list_tasks(call: Call[None, TasksQuery]) -> Page[wire.TaskNameView]:
     services = call.services
-    tenant = WHO.get().tenant
+    tenant = PRINCIPAL.get().tenant
     beginnings = (named(tenant, ""),) if tenant else ("",)
     find = partial(
         pages.known_tasks,

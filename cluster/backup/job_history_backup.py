@@ -200,7 +200,7 @@ class HistoryRestorer:
     def add_effects(self, index: int, effects: Effects, now_ms: int) -> None:
         """Add the jobs and functions that a replayed log entry finished."""
         for job, function in effects.functions_ended:
-            self._add_steps(StoredSteps.of(job.id, job.kind.spec.queue, now_ms, function))
+            self._add_steps(StoredSteps.of(job.id, job.spec_row.spec.queue, now_ms, function))
         for at, finished in rows_of_entry(effects, index):
             self.add(at, finished)
 

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from cluster.consensus import SnapshotFile, SnapshotFileError
-from cluster.consensus.log.compacted_log_archive import FOLDER, kept_in
+from cluster.consensus.log.compacted_log_archive import FOLDER, list_archive
 from cluster.consensus.log.offline_reader import chunks_of
 from cluster.machine import snapshot
 
@@ -140,7 +140,7 @@ def _archived_files_since(
     folder: Path, since_ms: float, from_ms: int
 ) -> tuple[int, list[tuple[str, Path]]]:
     """Select the archived files needed to reach `since_ms`, and return the time that they reach."""
-    kept = kept_in(folder)
+    kept = list_archive(folder)
     starts = [(_taken_ms(each.path) if each.path.name else 0, each) for each in kept.starts]
     if not starts:
         return from_ms, []

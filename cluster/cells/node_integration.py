@@ -104,14 +104,14 @@ class CellRuntime:
     # -- requests --------------------------------------------------------------------------------
 
     async def forward(
-        self, request: web.Request, served: EndpointHandler, who: Principal
+        self, request: web.Request, served: EndpointHandler, principal: Principal
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
-        if who.rights == {"node"}:
+        if principal.rights == {"node"}:
             return None
         if not is_about_cluster(served.endpoint) and (problem := self.unready()) is not None:
             raise problem
-        return await self._router.forward(request, served, who)
+        return await self._router.forward(request, served, principal)
 
     def unready(self) -> ProblemError | None:
         if self.is_ready:

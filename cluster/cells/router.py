@@ -23,7 +23,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError, outcome_unknown
-from cluster.api.http.client_disconnect import ClientLeftError
+from cluster.api.http.client_disconnect import ClientDisconnectedError
 from cluster.api.http.forwarding import (
     FORWARDED_BY,
     FORWARDED_MAX,
@@ -58,16 +58,20 @@ class Router:
         self.forwarded: Counter[str] = Counter()
 
     async def forward(
-        self, request: web.Request, served: EndpointHandler, who: Principal
+        self, request: web.Request, served: EndpointHandler, principal: Principal
     ) -> web.StreamResponse | None:
         """Return another cell's response, or None if this cell has to answer."""
         state, endpoint = self._services.raft.state, served.endpoint
         own, hops = tables.own_cell(state), request.headers.getall(ROUTED_TO, [])
-        if who.is_pinned and who.cell != own and tables.cells(state).find(who.cell) is None:
+        if (
+            principal.is_pinned
+            and principal.cell != own
+            and tables.cells(state).find(principal.cell) is None
+        ):
             raise ProblemError(
-                "unknown_cell", f"No cell is called {who.cell:.40}. See `quorate cells list`."
+                "unknown_cell", f"No cell is called {principal.cell:.40}. See `quorate cells list`."
             )
-        cells = await targets_of(state, request, served, who)
+        cells = await targets_of(state, request, served, principal)
         if endpoint.method == "DELETE" and endpoint.path == TENANT:
             cells = cells if hops[-1:] == cells else [HOME]  # `home` leads a tenant's deletion.
         if hops and hops[-1] in cells:
@@ -81,20 +85,20 @@ class Router:
                 "Try again.",
             )
         if endpoint.upgrade:
-            return await self._relay(request, cells[0], who)
+            return await self._relay(request, cells[0], principal)
         served.require_fit(request.content_length or 0)
         if len(cells) > 1:
             return await self._search(request, endpoint, cells)
         answer = await self._send(request, endpoint, cells[0])
-        if answer.status == 401 and own == HOME and who.id and not endpoint.need.is_open:
+        if answer.status == 401 and own == HOME and principal.id and not endpoint.need.is_open:
             # `home` knows the key, and a 401 would make a worker give up.
             raise ProblemError(
                 "not_ready",
                 f"The cell {cells[0]} has not copied this API key from the home cell yet. Nothing "
                 "was applied. Try again.",
             )
-        if cells[0] == who.cell and not answer.prepared:
-            answer.headers[CELL_HEADER] = who.cell
+        if cells[0] == principal.cell and not answer.prepared:
+            answer.headers[CELL_HEADER] = principal.cell
         return answer
 
     async def _search(
@@ -138,7 +142,7 @@ class Router:
                 self._peers.note_request(url)
                 try:
                     answer = await send_on(request, endpoint, url, headers, {})
-                except ClientLeftError:
+                except ClientDisconnectedError:
                     raise
                 except (aiohttp.ClientError, TimeoutError, OSError, HandedOverError) as error:
                     self._peers.failed(url)
@@ -152,11 +156,13 @@ class Router:
             self._open[cell] -= 1
         raise unreachable(cell, reason)
 
-    async def _relay(self, request: web.Request, cell: str, who: Principal) -> web.StreamResponse:
+    async def _relay(
+        self, request: web.Request, cell: str, principal: Principal
+    ) -> web.StreamResponse:
         """Handle a worker that has connected to the wrong cell. `/v1/cluster` shows most workers
         their own cell's leader, so they only have to ask again."""
         if RELAY_HEADER not in request.headers and (
-            who.tenant or who.is_pinned or who.role == "worker"
+            principal.tenant or principal.is_pinned or principal.role == "worker"
         ):
             # A signed response would name this cell's leader, and the worker would return to it.
             signed = {INDEX_HEADER: str(self._services.raft.applied_index)}
@@ -360,11 +366,11 @@ def is_about_cluster(endpoint: Endpoint) -> bool:
 
 
 async def targets_of(
-    state: State, request: web.Request, served: EndpointHandler, who: Principal
+    state: State, request: web.Request, served: EndpointHandler, principal: Principal
 ) -> list[str]:
     """Return the cells that may answer a request, in the order in which to try them. Raises
     ProblemError if the request would span cells."""
-    endpoint, own, default = served.endpoint, tables.own_cell(state), who.cell or HOME
+    endpoint, own, default = served.endpoint, tables.own_cell(state), principal.cell or HOME
     path = endpoint.path
     if (endpoint.local and endpoint.need.is_open) or path in ("/v1/access", "/v1/cells"):
         return [own]
@@ -372,8 +378,8 @@ async def targets_of(
         return [HOME]
     if endpoint.need.is_open:
         return _of_open_route(state, request)
-    if who.tenant:
-        cell = tables.cell_of(state, who.tenant)
+    if principal.tenant:
+        cell = tables.cell_of(state, principal.tenant)
         if default != cell and (default, path) != (HOME, "/v1/audit"):
             raise ProblemError(
                 "forbidden",
@@ -385,10 +391,10 @@ async def targets_of(
         source = tables.cells(state).find(request.match_info["name"])
         return [source.name if source is not None and source.urls else own]
     if path.startswith(OF_CLUSTER):
-        is_program = path in DISCOVERY and who.role in ("worker", "submitter")
-        return [default if (who.is_pinned or is_program) and path != CELL else own]
+        is_program = path in DISCOVERY and principal.role in ("worker", "submitter")
+        return [default if (principal.is_pinned or is_program) and path != CELL else own]
     choice = Choice(state, default)
-    if who.is_pinned:
+    if principal.is_pinned:
         choice.allow([default], "what you address with `--cell` or `@`")
     _apply_url(state, choice, request, endpoint)
     if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):

@@ -46,7 +46,7 @@ from cluster.machine.cells import (
 )
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import ISOLATION
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.views import JobFilter
 from quorate.wire.base import Items
 from quorate.wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView
@@ -375,7 +375,7 @@ async def _has_data(services: Services, tenant: str) -> bool:
     ):
         return True
     slices = Slices(services.clock)
-    for dead in views.failures(state, JobFilter(queues=SomeQueues(beginnings=(prefix,)))):
+    for dead in views.failures(state, JobFilter(queues=QueueSet(beginnings=(prefix,)))):
         if dead:
             return True
         await slices.step()

@@ -46,7 +46,7 @@ from .public_types import (
 )
 from .pysyncobj_patches import now
 from .raft_protocol import Core
-from .replication.leadership_transfer import give_way, transfer_leadership
+from .replication.leadership_transfer import transfer_leadership, transfer_or_step_down
 from .replication.replicator import call_after_delay
 from .safety_guards import Guards
 from .snapshots.file import SnapshotFile
@@ -274,7 +274,7 @@ class Consensus:
             storage, folder.journal, cluster_id, found, config.segment_bytes,
             fsync=config.fsync and guards.on("b1_fsync"),
         )  # fmt: skip
-        files.committed = journal.committed_here
+        files.committed = journal.durable_commit_index
         files.past = store.past = open_past(config)
         await self._host.offload(lambda: folder.sign(identity, files, journal.segment_preamble()))
         self._disk = self._host.open_disk(files, self._on_durable, self._fail)
@@ -304,7 +304,7 @@ class Consensus:
         self._mesh.reason_to_refuse, self._mesh.note, self._mesh.arrived = (
             core.reason_to_refuse,
             core.note,
-            self._arrived,
+            self._on_network_event,
         )
         self._note_members(core.roster)
         self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
@@ -312,7 +312,9 @@ class Consensus:
         core.enable_snapshots(store, installer)
         self._snapshotter = Snapshotter(core, self._machine, store, self._disk, self._host)
         installer.on_installed = self._snapshotter.remember
-        installer.run_aside = lambda job: self._keep(asyncio.ensure_future(self._host.offload(job)))
+        installer.run_in_background = lambda job: self._keep(
+            asyncio.ensure_future(self._host.offload(job))
+        )
         core.replicator.on_suspect = self._snapshotter.suspect
         if snapshot is not None:
             self._snapshotter.remember(snapshot)
@@ -445,7 +447,7 @@ class Consensus:
             )
         self._core.propose(entry, callback)
         if self._core.halted:
-            self._loop.call_soon(self._core.proposals.call_back)
+            self._loop.call_soon(self._core.proposals.run_callbacks)
 
     async def read_index(self, timeout_ms: int) -> int:
         """Wait until this node has applied every write acknowledged before the call, and return
@@ -601,7 +603,7 @@ class Consensus:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
 
-    def _arrived(self) -> None:
+    def _on_network_event(self) -> None:
         core = None if self._is_scheduled or self._stopped else self._core
         # Do a full run, unless one is scheduled or the fast path handles the message.
         if core is not None and not core.try_fast_path():
@@ -623,7 +625,7 @@ class Consensus:
             self._keep(asyncio.ensure_future(self._spiller.begin(core.journal, self._host.offload)))
         wanted = core.regions.tick() if core.regions.is_in_use and not core.halted else None
         if successor := core.space.successor() or core.doubts.successor() or wanted:
-            self._keep(asyncio.ensure_future(give_way(core, self.wake, successor)))
+            self._keep(asyncio.ensure_future(transfer_or_step_down(core, self.wake, successor)))
 
     def _on_durable(self, batch: Batch, seconds: float, fsyncs: int, written: int) -> None:
         self._counters.fsync.add(seconds)

@@ -170,7 +170,7 @@ class Core:
         )  # fmt: skip
         self.roster.on_change = self._members_changed
         self._members_changed()
-        if self.roster.is_alone:
+        if self.roster.is_only_voter:
             self.engine.deadline = 0.0  # A sole voter campaigns immediately.
 
     # The one loop --------------------------------------------------------------------------
@@ -212,7 +212,7 @@ class Core:
             self.replicator.send(heartbeat=False)  # The reply may have opened the send window.
             self.replicator.commit()
             self.applier.apply(engine.commit_index)
-            self.proposals.call_back()
+            self.proposals.run_callbacks()
             self.announcer.announce_if_advanced()
         else:
             self.journal.start_flush()
@@ -278,7 +278,7 @@ class Core:
         self.roster.settled(engine.applied_index)
         self.reads.step()
         self._report_role()
-        self.proposals.call_back()
+        self.proposals.run_callbacks()
         self.reads.call_back()
         self.announcer.announce_if_advanced()
         queued = self.proposals.queued
@@ -318,7 +318,7 @@ class Core:
         because the entry still waits for the followers' disks."""
         engine = self.engine
         is_behind = engine.applied_index < max(engine.commit_index, engine.noop_index())
-        return self.roster.is_alone or is_behind or self.replicator.is_commit_due()
+        return self.roster.is_only_voter or is_behind or self.replicator.is_commit_due()
 
     def fail(self, reason: str) -> None:
         """Halt permanently and report the fatal error. The node sends nothing afterwards."""
@@ -331,7 +331,7 @@ class Core:
         """Fail all pending proposals and reads, and call their callbacks."""
         self.applier.close()
         self.proposals.leadership_lost(reason)
-        self.proposals.call_back()
+        self.proposals.run_callbacks()
         self.reads.end_all(ReadFailure.STOPPED)
         self.reads.call_back()
 
@@ -374,7 +374,7 @@ class Core:
     def appliable(self) -> int:
         """Return the last index that may be applied. A sole voter waits for its own disk (A9)."""
         commit = self.engine.commit_index
-        if self.roster.is_alone and self.guards.on("a9_own_disk"):
+        if self.roster.is_only_voter and self.guards.on("a9_own_disk"):
             return min(commit, self.journal.durable_index)
         return commit
 

@@ -40,7 +40,7 @@ from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.lifecycle import STATUS
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.vitals.throttle_background_threads import AT_ONCE, ThreadThrottle
 
 GATHER_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
@@ -82,7 +82,8 @@ class History:
         self.exchange.readers = (*self._readers.stores, self._upkeep.reader)
         self._index_missing: int | None = None  # first log index whose rows were dropped
         self._deleted: dict[str, tuple[int, int]] = {}  # by tenant: the index and time of `hide`
-        self._shown: tuple[frozenset[str], int] | None = None  # the arguments of `keep_only`
+        # the arguments of `keep_only`
+        self._keep_only_arguments: tuple[frozenset[str], int] | None = None
         self._changed = threading.Condition()  # guards the attributes below
         self._buffer = WriteBuffer()
         self._writing = WriteBuffer()
@@ -175,7 +176,7 @@ class History:
             found.append((self._index_missing, index))
         return tuple((first, min(last, index)) for first, last in found if first <= index)
 
-    def kept_since_ms(self) -> int:
+    def retention_cutoff_ms(self) -> int:
         """Returns the retention cutoff, before which finished jobs are pruned; 0 if all are
         kept."""
         return self._clock.now_ms() - self._retention_ms if self._retention_ms else 0
@@ -188,7 +189,7 @@ class History:
         return self._visible(row if other is None else _latest(row, other))
 
     def _visible(self, row: FinishedJob | None) -> FinishedJob | None:
-        if row is None or not (self._deleted or self._shown):
+        if row is None or not (self._deleted or self._keep_only_arguments):
             return row
         return None if self._is_hidden(row.queue, row.index, row.finished_ms) else row
 
@@ -196,7 +197,11 @@ class History:
         """Returns whether a row of this queue or schedule belongs to a tenant that was deleted
         since, or that stayed in the cell from which this one was split."""
         tenant, dot, _ = name.partition(".")
-        if self._shown and at_ms <= self._shown[1] and not (dot and tenant in self._shown[0]):
+        if (
+            self._keep_only_arguments
+            and at_ms <= self._keep_only_arguments[1]
+            and not (dot and tenant in self._keep_only_arguments[0])
+        ):
             return True
         until = self._deleted.get(tenant) if dot else None
         return until is not None and index <= until[0] and at_ms <= until[1]
@@ -220,7 +225,7 @@ class History:
         tag: str | None = None,
         before_id: int | None = None,
         limit: int = 100,
-        queues: SomeQueues | None = None,
+        queues: QueueSet | None = None,
         notes: Search | None = None,
     ) -> list[FinishedJob]:
         """Returns up to `limit` matching rows with ids below `before_id`, highest id first.
@@ -357,7 +362,7 @@ class History:
         these tenants. A new cell uses this for the history that it has copied. Lookups stop
         returning that data at once, as after `hide`."""
         tenants = frozenset(tenants)
-        self._shown = tenants, until_ms
+        self._keep_only_arguments = tenants, until_ms
         self._upkeep.eraser.keep_only(tenants, until_ms)
 
     async def close(self) -> None:
@@ -437,7 +442,7 @@ class History:
                 self._put_back(replaying, error)
             if error is None or closing:
                 for waiter in waiters:
-                    _settle(*waiter, error)
+                    _resolve_waiter(*waiter, error)
                 waiters = []
             if closing:
                 return
@@ -506,7 +511,7 @@ def _latest(row: FinishedJob | None, other: FinishedJob) -> FinishedJob:
     return other if row is None or other.index >= row.index else row
 
 
-def _settle(
+def _resolve_waiter(
     loop: asyncio.AbstractEventLoop, waiter: asyncio.Future[None], error: Exception | None
 ) -> None:
     def settle() -> None:
@@ -579,7 +584,7 @@ class WriteBuffer:
         by_id = self._all()
         for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
             index, finished = by_id[job_id]
-            state, spec = finished.job.state, finished.job.kind.spec
+            state, spec = finished.job.state, finished.job.spec_row.spec
             if query.accepts(STATUS[state], spec.queue, spec.name, spec.tags, finished.notes):
                 yield record_of(finished, index)
 

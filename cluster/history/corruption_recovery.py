@@ -47,7 +47,7 @@ def renew(
         for store in stores:
             store.close()
         try:
-            writer.open_again()
+            writer.reopen()
             check(writer.db, path)
         except HistoryError as error:
             writer.close()
@@ -57,10 +57,10 @@ def renew(
                 error,
                 aside.name,
             )
-            writer.open_again()
+            writer.reopen()
         _note_lost(writer, known_to(), now_ms)
         for store in readers:
-            store.open_again()
+            store.reopen()
         return writer.write_progress()
 
 

@@ -53,7 +53,7 @@ def tries_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None
     """Returns the retry totals of these rows, or None if none was retried. Skips attempts from
     before a job was revived, which were counted with its earlier outcome."""
     attempts, last, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
-    since_ms = _came_back_ms(rows, positions)
+    since_ms = _previous_finish_times(rows, positions)
     jobs = tries = busy_ms = pauses_ms = 0
     for each in positions:
         # Each tuple is a stored `PastAttempt`. A failed job's list includes its last attempt.
@@ -71,7 +71,7 @@ def tries_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None
     return None if found == RetryTotals() else found
 
 
-def _came_back_ms(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
+def _previous_finish_times(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
     """Returns the previous finish time of each revived job, by position. Reviving resets
     `failures`, so such a job has more failed attempts than failures, as does a restarted
     function."""

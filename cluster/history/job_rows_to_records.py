@@ -114,7 +114,7 @@ class FinishedBatch:
     def values(self, start: int, stop: int) -> Values:
         """Returns the rows from `start` to `stop` as one column per `FinishedJob` field."""
         finished, jobs = self.finished[start:stop], self.jobs[start:stop]
-        specs = _collapse([job.kind.spec for job in jobs])
+        specs = _collapse([job.spec_row.spec for job in jobs])
         values: Values = {
             "job_id": self.ids[start:stop],
             "index": self._indexes[start:stop],
@@ -268,7 +268,7 @@ def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[Batc
 def record_of(finished: Finished, index: int) -> FinishedJob:
     """Converts one finished job of the state machine into a history record."""
     job = finished.job
-    spec, extra = job.kind.spec, job.extra or NO_EXTRA
+    spec, extra = job.spec_row.spec, job.extra or NO_EXTRA
     return FinishedJob(
         job_id=job.id,
         index=index,
@@ -306,7 +306,7 @@ def record_of(finished: Finished, index: int) -> FinishedJob:
 def finished_of(row: FinishedJob) -> Finished:
     """Converts a history record back into the state machine's form; the inverse of `record_of`."""
     spec = _specs.decode(row.spec) if row.spec else JobSpec(row.name, row.queue, tags=row.tags)
-    kind = SpecRow(spec, QueueRow(spec.queue), (spec.queue, spec.name))
+    spec_row = SpecRow(spec, QueueRow(spec.queue), (spec.queue, spec.name))
     extra = JobExtra(
         unique_key=row.unique_key,
         schedule_id=row.schedule_id,
@@ -316,7 +316,7 @@ def finished_of(row: FinishedJob) -> Finished:
         attempts=[_attempt(past) for past in row.attempts] or None,
     )
     job = Job(
-        row.job_id, kind, row.payload, _STATES[row.status], row.created_ms, row.run_at_ms,
+        row.job_id, spec_row, row.payload, _STATES[row.status], row.created_ms, row.run_at_ms,
         row.attempt, row.failures, row.worker_id, row.started_ms,
         extra=None if extra == NO_EXTRA else extra,
     )  # fmt: skip

@@ -161,7 +161,7 @@ class TenantEraser:
         self._reader = reader
         self._writer = writer
         self._requests: dict[str, int] = {}  # by tenant: erase what finished up to this time
-        self._kept: frozenset[str] = frozenset()  # the exceptions from a request for OTHERS
+        self._exempt: frozenset[str] = frozenset()  # the exceptions from a request for OTHERS
 
     def ask(self, tenant: str, until_ms: int) -> None:
         """Requests erasure of a tenant's data up to `until_ms`. Safe to call from any thread."""
@@ -169,7 +169,7 @@ class TenantEraser:
 
     def keep_only(self, tenants: Iterable[str], until_ms: int) -> None:
         """Requests erasure of all data up to `until_ms`, except that of these tenants."""
-        self._kept = frozenset(tenants)
+        self._exempt = frozenset(tenants)
         self.ask(OTHERS, until_ms)
 
     def steps(self) -> Iterator[None]:
@@ -183,7 +183,7 @@ class TenantEraser:
                 yield
             for tenant, until_ms in requests.items():
                 for names in self._name_ranges(tenant):
-                    while self._forget_some(names, until_ms):
+                    while self._delete_batch(names, until_ms):
                         yield
                 if self._requests[tenant] == until_ms:
                     del self._requests[tenant]
@@ -214,7 +214,7 @@ class TenantEraser:
     def _rewrite_chunk(self, chunk_id: int, requests: Mapping[str, int]) -> None:
         """Rewrites a chunk without the jobs of the deleted tenants."""
         rows = self._reader.chunk(chunk_id)
-        left = [*_kept_positions(rows, requests, self._kept)]
+        left = [*_kept_positions(rows, requests, self._exempt)]
         # rewriting would lose fields that a later release wrote
         if len(left) == len(rows.ids) or not rows.has_all_fields:
             return
@@ -233,10 +233,10 @@ class TenantEraser:
         """Returns the half-open ranges of the names that a request covers."""
         if tenant != OTHERS:
             return [(f"{tenant}.", f"{tenant}/")]
-        bounds = ["", *sorted(each + end for each in self._kept for end in "./"), AFTER_ALL_NAMES]
+        bounds = ["", *sorted(each + end for each in self._exempt for end in "./"), AFTER_ALL_NAMES]
         return [*zip(bounds[::2], bounds[1::2], strict=True)]
 
-    def _forget_some(self, names: tuple[str, str], until_ms: int) -> bool:
+    def _delete_batch(self, names: tuple[str, str], until_ms: int) -> bool:
         """Deletes one batch of a tenant's steps or schedule records and returns True. When none are
         left, deletes its totals and worker counts and returns False."""
         with self._writer.lock, transaction(self._writer.db):

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 
 from cluster.machine.jobs.description_and_metadata import Search
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.workers.attempt_cost import Use
 
 
@@ -98,7 +98,7 @@ class Query(msgspec.Struct, frozen=True):
     queue: str | None = None
     name: str | None = None
     tag: str | None = None
-    queues: SomeQueues | None = None
+    queues: QueueSet | None = None
     notes: Search | None = None
 
     def accepts(

@@ -54,7 +54,7 @@ from cluster.history.schema import check, connect, failure, set_aside, transacti
 from cluster.history.transfer import gaps
 from cluster.history.transfer.gaps import Gap
 from cluster.machine.durable.step_journal import Function
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 
 CACHE_BYTES = 32 << 20
 # Limits for one slice of a listing, so that other searches get a turn.
@@ -363,7 +363,7 @@ class Store:
     def close(self) -> None:
         self._db.close()
 
-    def open_again(self) -> None:
+    def reopen(self) -> None:
         """Reconnects after `close`, to the file that is now at the path."""
         self._chunks.clear()
         self.fresh.clear()
@@ -464,7 +464,7 @@ def _condition(query: Query) -> tuple[str, list[Any]]:
     return f"({fits} AND ({some}))", arguments + named
 
 
-def _labels_of(queues: SomeQueues) -> list[str]:
+def _labels_of(queues: QueueSet) -> list[str]:
     """Returns label substrings, of which every chunk with a job in these queues has at least
     one."""
     named = [f"\nq={queue}\n" for queue in sorted(queues.names)]

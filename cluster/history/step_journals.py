@@ -82,7 +82,7 @@ class StepJournalHistory:
                 if (earlier := self._waiting.pop(job.id, None)) is not None:  # it ended again
                     self._bytes -= earlier[2].size
                 if self._bytes + function.size <= WAITING_BYTES_MAX:
-                    self._waiting[job.id] = job.kind.spec.queue, now_ms, function
+                    self._waiting[job.id] = job.spec_row.spec.queue, now_ms, function
                     self._bytes += function.size
 
     async def find(self, job_id: int) -> Function | None:

@@ -87,10 +87,10 @@ def apply(state: State, batch: Batch) -> tuple[list[Result], Effects]:
     """Apply a batch and return its results and effects. The whole batch is refused if a deposed
     leader proposed it, or if it was stamped before time was set back, because its timestamps are
     then wrong."""
-    return at_once(apply_in_steps(state, batch))
+    return at_once(apply_batch_in_steps(state, batch))
 
 
-def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effects]]:
+def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effects]]:
     """Apply a batch as a generator. At a yield other tasks may read the state, but must not change
     it."""
     effects = new_effects()
@@ -109,20 +109,20 @@ def apply_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effe
     if not state.timers.wheel.skip_to(state.now_ms):
         yield from _fire_due(state, effects)
     # Apply the commands.
-    apply_one = _apply_known if state.level < HIGHEST_LEVEL else _apply_one
+    apply_command = _apply_if_level_allows if state.level < HIGHEST_LEVEL else _apply_command
     tables, undo_log = state.tables, state.tables.undo_log
     results = state.results = list[Result]()  # A reducer may read earlier results of the batch.
     ended, ready = effects.jobs_finished, effects.jobs_ready
     for command in batch.commands:
         ended_before, ready_before = len(ended), len(ready)
-        result = apply_one(state, command, effects)
+        result = apply_command(state, command, effects)
         if type(result) is GeneratorType:
-            result = yield from _finish(state, result, effects)
+            result = yield from _run_reducer_steps(state, result, effects)
         if len(ended) > ended_before and tables.watched:
             yield from _notify_watchers(state, effects, ended_before)
             immediate_dispatch.note_follow_ups(state, effects, ready_before)
         if tables.lock_queues.by_job or state.attempts_stopped:
-            yield from _arrange(state, effects, ended_before, ready_before)
+            yield from _handle_stops_and_locks(state, effects, ended_before, ready_before)
         if undo_log.writes_to:
             undo_log.close()
         results.append(result)
@@ -167,22 +167,22 @@ def _fire_due(state: State, effects: Effects) -> Steps[None]:
                 _record_bug(state, bug)
                 break
         if state.runs_ended or state.schedules_freed:
-            _settle(state, effects)
+            _settle_schedules(state, effects)
         if state.tables.watched and len(ended) > ended_before:
             yield from _notify_watchers(state, effects, ended_before)
         if state.tables.lock_queues.by_job:
-            yield from _arrange(state, effects, ended_before, ready_before)
+            yield from _handle_stops_and_locks(state, effects, ended_before, ready_before)
 
 
-def _apply_known(state: State, command: object, effects: Effects) -> Any:
+def _apply_if_level_allows(state: State, command: object, effects: Effects) -> Any:
     """Apply a command, unless it needs a higher feature level, which older members cannot
     decode."""
     if not is_known(type(command), state.level):
         return Rejected.UNDECODABLE
-    return _apply_one(state, command, effects)
+    return _apply_command(state, command, effects)
 
 
-def _apply_one(state: State, command: object, effects: Effects) -> Any:
+def _apply_command(state: State, command: object, effects: Effects) -> Any:
     """Apply a command with its reducer, which is the function marked `@reduces(CommandType)`.
     Returns the command's result, or a generator that produces the result."""
     try:
@@ -193,11 +193,11 @@ def _apply_one(state: State, command: object, effects: Effects) -> Any:
         _record_bug(state, bug)
         result = Rejected.INTERNAL
     if state.runs_ended or state.schedules_freed:
-        _settle(state, effects)
+        _settle_schedules(state, effects)
     return result
 
 
-def _finish(state: State, steps: Steps[Result], effects: Effects) -> Steps[Result]:
+def _run_reducer_steps(state: State, steps: Steps[Result], effects: Effects) -> Steps[Result]:
     """Run the generator of a command to its result."""
     try:
         result = yield from steps
@@ -207,11 +207,11 @@ def _finish(state: State, steps: Steps[Result], effects: Effects) -> Steps[Resul
         _record_bug(state, bug)
         result = Rejected.INTERNAL
     if state.runs_ended or state.schedules_freed:
-        _settle(state, effects)
+        _settle_schedules(state, effects)
     return result
 
 
-def _settle(state: State, effects: Effects) -> None:
+def _settle_schedules(state: State, effects: Effects) -> None:
     try:
         settle(state, effects)
     except MemoryError:
@@ -238,7 +238,7 @@ def _notify_watchers(state: State, effects: Effects, at: int) -> Steps[None]:
             _record_bug(state, bug)
         at += 1
         if state.runs_ended or state.schedules_freed:
-            _settle(state, effects)
+            _settle_schedules(state, effects)
 
 
 def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
@@ -256,11 +256,13 @@ def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
             _record_bug(state, bug)
         state.tables.undo_log.close()
     if state.schedules_freed:  # A scheduled workflow has ended.
-        _settle(state, effects)
+        _settle_schedules(state, effects)
     yield from _notify_watchers(state, effects, ended_before)
 
 
-def _arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
+def _handle_stops_and_locks(
+    state: State, effects: Effects, ended_from: int, ready_from: int
+) -> Steps[None]:
     if state.attempts_stopped:
         yield from _notify_stopped(state, effects)
     try:

@@ -59,7 +59,7 @@ class StartedAttempts(RunList[Job]):
 
     @staticmethod
     def similarity_key(fact: Job) -> tuple[SpecRow, int, int]:
-        return fact.kind, fact.run_at_ms, fact.started_ms
+        return fact.spec_row, fact.run_at_ms, fact.started_ms
 
 
 class Ended(RunList[Finished]):
@@ -69,7 +69,7 @@ class Ended(RunList[Finished]):
     @staticmethod
     def similarity_key(fact: Finished) -> tuple[SpecRow, int, int, int]:
         job = fact.job
-        return job.kind, job.state, job.started_ms, fact.finished_ms
+        return job.spec_row, job.state, job.started_ms, fact.finished_ms
 
     def add_all(self, others: list[Finished]) -> None:
         """Append all entries of `others` without materialising lazy ones."""

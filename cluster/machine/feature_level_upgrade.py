@@ -16,7 +16,7 @@ from cluster.machine.feature_level_support import (
     SHARING,
 )
 from cluster.machine.state import State
-from cluster.machine.workflows.unique_keys import give_keys
+from cluster.machine.workflows.unique_keys import migrate_workflow_keys
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 
 
@@ -41,7 +41,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
     if was < HOLDS <= state.level:
         for flow in state.tables.workflows.by_id.values():
             arm_pause_deadline(state, flow)  # pauses had no timer before
-        give_keys(state)
+        migrate_workflow_keys(state)
     if was < ISOLATION <= state.level:
         retention.take_over(state)
     return DONE

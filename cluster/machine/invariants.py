@@ -116,9 +116,9 @@ def _check_lock_queues(state: State) -> None:
 def _check_counts(state: State, live: list[Job]) -> None:
     tables = state.tables
     stopping = [row.letter.job for row in tables.stopping.by_job.values()]
-    specs = Counter(id(job.kind) for job in chain(live, stopping))
-    counts = Counter((job.kind.spec.queue, job.state) for job in live)
-    counts += Counter((job.kind.spec.queue, lifecycle.RUNNING) for job in stopping)
+    specs = Counter(id(job.spec_row) for job in chain(live, stopping))
+    counts = Counter((job.spec_row.spec.queue, job.state) for job in live)
+    counts += Counter((job.spec_row.spec.queue, lifecycle.RUNNING) for job in stopping)
     for spec, row in tables.specs.items():
         assert row.jobs == specs[id(row)] > 0, f"spec {spec.name}: counts {row.jobs}"
         assert row.queue is tables.queues[spec.queue], f"spec {spec.name}: wrong queue row"
@@ -150,7 +150,7 @@ def _check_names(state: State, live: list[Job]) -> None:
     taken = reservations_of((job.worker_id, tables.job_keys.wants(job.id)) for job in running)
     assert taken == tables.job_keys.reservations, "the reserved worker resources are wrong"
     specs = Counter(spec.name for spec in tables.specs)
-    by_name = Counter(job.kind.spec.name for job in running)
+    by_name = Counter(job.spec_row.spec.name for job in running)
     assert specs == {name: row.specs for name, row in tables.task_names.items()}, "task names"
     for name, row in tables.task_names.items():
         assert row.running == by_name[name], f"task name {name}: running"

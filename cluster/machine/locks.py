@@ -262,7 +262,7 @@ def take_for_job(state: State, name: str, job_id: int, places: int) -> None:
     _grant(state, row, f"job {job_id}", 0, min(places, row.size))
 
 
-def give_back(state: State, name: str, job_id: int, effects: Effects) -> None:
+def release_job_hold(state: State, name: str, job_id: int, effects: Effects) -> None:
     """Release a job's hold on a lock when its attempt ends. Waiting clients go before waiting
     jobs."""
     row = state.tables.locks.by_name.get(name)

@@ -40,7 +40,7 @@ Kind = Literal["queue", "task"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
 
-class SomeQueues(NamedTuple):
+class QueueSet(NamedTuple):
     """A set of queues, given by exact names and by prefixes. Tenant `red` has the prefix `red.`."""
 
     names: frozenset[str] = frozenset()

@@ -357,7 +357,7 @@ class Loader:
             self._state.tables.queues[name] = QueueRow(name)
 
     def _intern(self, specs: list[JobSpec]) -> None:
-        self._specs.extend(map(self._state.tables.intern, specs))
+        self._specs.extend(map(self._state.tables.intern_spec, specs))
 
     def _schedules(self, entries: list[ScheduleEntry]) -> None:
         state, add = self._state, self._state.timers.add

@@ -80,7 +80,7 @@ class State:
         # Within a batch: the cached result of `slots_shared` for each worker.
         self.slotless_ms: dict[int, dict[int, int]] = {}
         self.next_jobs: list[int] = []  # within a batch: jobs made ready by the end of others
-        self.ready_in_bulk: set[int] = set()  # within a batch: see `operations.ready_alone`
+        self.ready_in_bulk: set[int] = set()  # within a batch: see `operations.ready_individually`
         self.attempts_stopped: list[Stopping] = []  # of cancelled jobs, until `_notify_stopped`
         # Valid within one command, until `lock_handover.arrange`, and only while jobs need locks:
         self.attempts_ended: list[int] = []
@@ -178,7 +178,7 @@ class State:
             finished = with_needs(tables, finished)
         if tables.spending:
             finished = with_spent(tables, finished, is_dead=state_after == lifecycle.FAILED)
-        tables.count_kind(job.kind, job.state, -1)
+        tables.count_by_spec(job.spec_row, job.state, -1)
         job.state = state_after
         if job.run_at_ms == lifecycle.FOR_JOBS_MS:
             job.run_at_ms = self.now_ms  # it was waiting for other jobs
@@ -201,7 +201,7 @@ class State:
         elif tables.functions.by_job:
             tables.functions.close_all(job.id)
         tables.jobs.remove(job.id)
-        tables.release_spec(job.kind)
+        tables.release_spec(job.spec_row)
         effects.jobs_finished.append(finished)
 
     def end_functions(self, jobs: Sequence[Job], effects: Effects) -> None:

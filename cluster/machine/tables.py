@@ -351,7 +351,7 @@ class Tables:
             if not runs:
                 del self.runs[schedule_id]
 
-    def intern(self, spec: JobSpec) -> SpecRow:
+    def intern_spec(self, spec: JobSpec) -> SpecRow:
         """Return the shared row of this spec, creating it on first use."""
         row = self.specs.get(spec)
         if row is None:
@@ -423,34 +423,34 @@ class Tables:
                 counted[tenant] += queue.running
         if self.limits.own_tasks:
             rows = [self.jobs.rows_of(worker.running) for worker in self.workers.values()]
-            running = Counter(own_task(job.kind.lane) for job in chain.from_iterable(rows))
+            running = Counter(own_task(job.spec_row.lane) for job in chain.from_iterable(rows))
             counted.update({name: running[name] for name in self.limits.own_tasks})
 
-    def count_tenant(self, kind: SpecRow, step: int) -> None:
+    def count_tenant(self, spec_row: SpecRow, step: int) -> None:
         """Add `step` to the running counts of this spec's tenant and task, if they have limits."""
-        tenant, dot, _ = kind.lane[0].partition(".")
+        tenant, dot, _ = spec_row.lane[0].partition(".")
         counted = self.tenants_running
         if not dot:
             return
         if is_limited := tenant in counted:
             counted[tenant] += step
-        if len(counted) > is_limited and (name := own_task(kind.lane)) in counted:
+        if len(counted) > is_limited and (name := own_task(spec_row.lane)) in counted:
             counted[name] += step
 
     def count(self, row: Job, state: int, step: int) -> None:
         """Update the queue's counts for a job that enters (+1) or leaves (-1) `state`."""
-        self.count_kind(row.kind, state, step)
+        self.count_by_spec(row.spec_row, state, step)
 
-    def count_kind(self, kind: SpecRow, state: int, step: int) -> None:
+    def count_by_spec(self, spec_row: SpecRow, state: int, step: int) -> None:
         """Add `step` to the number of jobs of this spec in `state`."""
-        queue = kind.queue
+        queue = spec_row.queue
         if state == lifecycle.READY:
             queue.ready += step
         elif state == lifecycle.RUNNING:
             queue.running += step
-            kind.task.running += step
+            spec_row.task.running += step
             if self.tenants_running:
-                self.count_tenant(kind, step)
+                self.count_tenant(spec_row, step)
         elif state == lifecycle.SCHEDULED:
             queue.scheduled += step
         elif state == lifecycle.RETRYING:

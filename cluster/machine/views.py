@@ -28,7 +28,7 @@ from cluster.machine.jobs.storage.listing import (
 )
 from cluster.machine.limits.circuit_breakers import Breaker, breaker_of
 from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.queue_and_task_controls import Control, Kind, SomeQueues
+from cluster.machine.queue_and_task_controls import Control, Kind, QueueSet
 from cluster.machine.schedules.views import (
     BackfillView,
     OccurrenceOutcome,
@@ -120,7 +120,7 @@ class JobFilter(Struct, frozen=True, gc=False):
     tag: str = ""
     schedule_id: str = ""  # this and the next field are not in the spec: see `fits`
     created_before_ms: int = 0
-    queues: SomeQueues | None = None  # the queues that the caller may see; None: all
+    queues: QueueSet | None = None  # the queues that the caller may see; None: all
     tags: frozenset[str] = frozenset()  # a job needs any one of these; empty: no condition
     notes: Search | None = None
 
@@ -161,7 +161,7 @@ class JobFilter(Struct, frozen=True, gc=False):
 def _live(job: Job) -> JobView:
     view = JobView(
         job.id,
-        job.kind.spec,
+        job.spec_row.spec,
         job.payload,
         job.state,
         job.created_ms,
@@ -210,7 +210,7 @@ def queue_of(state: State, job_id: int) -> str | None:
     row = state.tables.jobs.get(job_id)
     if row is None and (dead := state.tables.dead.get(job_id)) is not None:
         row = dead.job
-    return None if row is None else row.kind.spec.queue
+    return None if row is None else row.spec_row.spec.queue
 
 
 def _with_locks(state: State, view: JobView) -> JobView:
@@ -243,7 +243,7 @@ def jobs(
 def jobs_of(state: State, ids: Iterable[int], wanted: JobFilter) -> list[JobView]:
     """Return the views of the given jobs that are live and match the filter."""
     rows = (row for i in ids if (row := state.tables.jobs.get(i)) is not None)
-    return [_live(row) for row in rows if wanted.matches(row.state, row.kind.spec)]
+    return [_live(row) for row in rows if wanted.matches(row.state, row.spec_row.spec)]
 
 
 def is_over(state: State, job_id: int) -> bool:
@@ -272,7 +272,7 @@ def dead_jobs(state: State, wanted: JobFilter, before_id: int, limit: int) -> li
     maximum = before_id or None
     for job_id in state.tables.dead.irange(maximum=maximum, inclusive=(True, False), reverse=True):
         dead = state.tables.dead[job_id]
-        if wanted.matches(lifecycle.FAILED, dead.job.kind.spec):
+        if wanted.matches(lifecycle.FAILED, dead.job.spec_row.spec):
             found.append(_dead(dead))
             if len(found) >= limit:
                 break

@@ -75,7 +75,7 @@ class Metrics:
     ) -> None:
         """Pass `started_ms` if the node must still catch up with the log. Until it has, replicated
         totals are not exported, because old values would look like a counter reset."""
-        self.is_behind = started_ms > 0
+        self.is_catching_up = started_ms > 0
         self._started_ms = started_ms
         self._state = state
         self._node_gauges = node_gauges
@@ -91,7 +91,7 @@ class Metrics:
         self._writing = asyncio.Lock()  # concurrent rendering threads would starve the event loop
 
     def feed(self, effects: Effects) -> None:
-        if self.is_behind and self._state().now_ms < self._started_ms:
+        if self.is_catching_up and self._state().now_ms < self._started_ms:
             return  # replayed entries were counted before the restart
         for jobs, times in effects.jobs_assigned.parts():
             self._wait.observe_all([job.started_ms - job.run_at_ms for job in jobs], times)
@@ -131,7 +131,7 @@ class Metrics:
         queues."""
         await load()
         state = self._state()
-        queues = None if self.is_behind else views.queue_counts(state)
+        queues = None if self.is_catching_up else views.queue_counts(state)
         own = list(self._node_metrics(state))
         writers = [take() for take in self._sources]
 
@@ -146,14 +146,14 @@ class Metrics:
     def collect(self) -> Iterable[Metric]:
         state = self._state()
         yield from self._node_metrics(state)
-        if not self.is_behind:
+        if not self.is_catching_up:
             yield from _of_queues(views.queues(state))
         for take in self._sources:
             yield from take()()
 
     def _node_metrics(self, state: State) -> Iterable[Metric]:
         """Yields all metrics except those of queues and of registered sources."""
-        if not self.is_behind:
+        if not self.is_catching_up:
             yield from self._of_state(state)
         yield self._loop_lag.family(
             "quorate_loop_lag_seconds", "How late the event loop ran a timer"

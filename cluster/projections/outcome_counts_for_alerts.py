@@ -27,7 +27,7 @@ def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
     """Counts the finished jobs by (queue, task) and final state."""
     counted = Counter[tuple[tuple[str, str], int]]()
     for first, count in effects.jobs_finished.similar_runs():
-        counted[first.job.kind.lane, first.job.state] += count
+        counted[first.job.spec_row.lane, first.job.state] += count
     return counted
 
 
@@ -109,12 +109,12 @@ class Outcomes:
         for first, count in effects.jobs_finished.similar_runs():
             job = first.job
             if job.state == lifecycle.COMPLETED:
-                sums = lanes.setdefault(job.kind.lane, [0, 0, 0])
+                sums = lanes.setdefault(job.spec_row.lane, [0, 0, 0])
                 sums[0] += count
                 if 0 < job.started_ms < first.finished_ms:
                     sums[2] += count * (first.finished_ms - job.started_ms)
             elif job.state == lifecycle.FAILED:
-                lanes.setdefault(job.kind.lane, [0, 0, 0])[1] += count
+                lanes.setdefault(job.spec_row.lane, [0, 0, 0])[1] += count
         counts: dict[Subject, list[int]] = {}
         for lane, sums in lanes.items():
             for subject in subjects_of(*lane):

@@ -19,7 +19,7 @@ from types import FrameType
 log = logging.getLogger("quorate.vitals")
 
 CHORES_S = 1.0
-FRESH_S = 1.0  # `stood_s` reports a stall for this long after it ends.
+FRESH_S = 1.0  # `stall_seconds` reports a stall for this long after it ends.
 BUSY_S = 0.5  # The load is averaged over about this period.
 # This share of a core counts as full load, as nodes often share cores with workers.
 FULL_SHARE = 0.3
@@ -125,7 +125,7 @@ class LoopWatch:
                 worked_s,
             )
 
-    def stood_s(self) -> float:
+    def stall_seconds(self) -> float:
         """Return the length of the current or most recent stall. I/O callbacks may run before
         timers after a stall, so this also counts the time since the last timer."""
         if self._thread is None:

@@ -177,7 +177,7 @@ class Level:
         self.used = 0
         self.is_warned = False
         self.is_out = False
-        self._what = what
+        self._description = what
         self._divisor = divisor
         self._advice = advice
 
@@ -209,7 +209,7 @@ class Level:
     def sentence(self) -> str:
         """Describe the current use and the limit in one sentence."""
         used, limit = self.used // self._divisor, self.limit // self._divisor
-        return f"{used:,} of {limit:,} {self._what} are in use"
+        return f"{used:,} of {limit:,} {self._description} are in use"
 
 
 class RecentLines(logging.Handler):

@@ -235,7 +235,7 @@ async def node_families() -> list[Any]:
         folders = {name: Path(folder, name) for name in ("data", "backup_folder")}
         async with asyncio.timeout(20), Node(Settings(**addresses, **folders, fsync=False)) as node:
             await node.ready()
-            node.metrics.is_behind = False  # A node omits the totals until it has caught up.
+            node.metrics.is_catching_up = False  # A node omits the totals until it has caught up.
             # The first collection starts the calculation of the pools' metrics.
             while True:
                 found = list(node.metrics.collect())

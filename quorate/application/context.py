@@ -96,8 +96,8 @@ class Context(Calls):
 
     __slots__ = (
         "_cancelled",
+        "_earlier_checkpoint",
         "_function",
-        "_left",
         "_log",
         "_logger",
         "_port",
@@ -154,7 +154,7 @@ class Context(Calls):
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
         self.has_sent = False  # Whether `sending` can have anything.
-        self._left = checkpoint
+        self._earlier_checkpoint = checkpoint
         self._work_done: WorkDone | None = None
         self._function: Function | None = None
         self._store: Store | None = None
@@ -422,13 +422,13 @@ class Context(Calls):
         if self._work_done is None:
             from .attempts.checkpoints import WorkDone
 
-            self._work_done = WorkDone(self._left, self.keep_work)
+            self._work_done = WorkDone(self._earlier_checkpoint, self.keep_work)
         return self._work_done
 
     @property
     def left(self) -> bytes:
         """The encoded checkpoint that an earlier attempt saved."""
-        return self._left
+        return self._earlier_checkpoint
 
     def send(self, piece: Any) -> Awaitable[None]:
         """Streams a chunk to the readers of `job.stream()`.

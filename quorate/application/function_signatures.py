@@ -22,7 +22,7 @@ from ..clients import payloads
 from ..clients.job_request_builder import SubmitOptions
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import ATTRIBUTES, header_of
-from ..wire.parsing.flags_encoded_as_whitespace import ALONE, NAMED, marked
+from ..wire.parsing.flags_encoded_as_whitespace import NAMED, SINGLE_ARGUMENT, marked
 from .context import Context
 from .payload_binding import Bind, bind, is_ended_job, members_of
 
@@ -77,7 +77,7 @@ class Signature(msgspec.Struct, frozen=True):
         releases."""
         if not self.names:  # The payload is empty, and old workers recognise that only as `{}`.
             return payload
-        return marked(payload, NAMED if self.is_named else ALONE)
+        return marked(payload, NAMED if self.is_named else SINGLE_ARGUMENT)
 
     def split(
         self, args: Sequence[Any], given: Mapping[str, Any], owner: str

@@ -23,7 +23,14 @@ import msgspec
 from ..clients import payloads
 from ..clients.response_types import EndedJob
 from ..errors import PayloadInvalid, RetryLater
-from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, ALONE, MARK_BYTES, MARKS, NAMED, NULL
+from ..wire.parsing.flags_encoded_as_whitespace import (
+    ABSENT,
+    MARK_BYTES,
+    MARKS,
+    NAMED,
+    NULL,
+    SINGLE_ARGUMENT,
+)
 from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 from .context import CURRENT, Context
 
@@ -98,7 +105,7 @@ def _one_first(alone: Bind, by_name: Bind, name: str, takes_object: bool) -> Bin
     """Returns the decoder for a function with one parameter."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
+        if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
             return alone(raw)
         if raw[:MARK_BYTES] == NAMED:
             return _named(by_name, raw, (name,))
@@ -123,7 +130,7 @@ def _names_first(alone: Bind, by_name: Bind, names: Sequence[str], takes_object:
             return _named(by_name, raw, names)
         if raw in (b"", ABSENT):
             return by_name(raw)
-        if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
+        if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
             return alone(raw)
         try:
             return by_name(raw)
@@ -142,7 +149,8 @@ def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:MARK_BYTES] == NAMED:
             return _named(by_name, raw, names)
-        if raw[:MARK_BYTES] == ALONE:  # The object is one argument, whatever its fields are called.
+        # The object is one argument, whatever its fields are called.
+        if raw[:MARK_BYTES] == SINGLE_ARGUMENT:
             raise PayloadInvalid(
                 "the job was submitted with one argument, but the function needs "
                 f"{', '.join(names)}: pass these by name"
@@ -254,7 +262,7 @@ def _read_nothing(raw: bytes) -> dict[str, Any]:
     try:
         return _bind_nothing(raw)
     except PayloadInvalid as error:
-        if raw[:1] != b"{" or raw[:MARK_BYTES] == ALONE:
+        if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
             _defer("no argument", error)
         raise
 

@@ -33,7 +33,7 @@ from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.fast_byte_search import any_has
-from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, given
+from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
 from .compensation import Undoable
 from .computed_keys import COMPUTED, computed, is_computed
 from .durable.calls_from_sync_functions import called_directly
@@ -204,7 +204,7 @@ class Task(Undoable, Generic[R]):
                 "task.job() takes no outbox: write submit_many([task.job(...)], outbox=connection)"
             )
         signature = self.signature()
-        request = self._call(args, kwargs, signature.check_early)
+        request = self._request_from_arguments(args, kwargs, signature.check_early)
         # A parameter that accepts objects would receive the whole payload of a follow-up job.
         if signature.names and not (signature.is_named or signature.is_ambiguous_alone):
             request._is_for(signature.names[0])
@@ -212,7 +212,7 @@ class Task(Undoable, Generic[R]):
 
     def request(self, payload: Any, options: Mapping[str, Any]) -> JobRequest:
         """Returns a request with this whole payload. Raises PayloadInvalid if it does not fit."""
-        return self._checked(payload, options, self.signature().check)
+        return self._validated_request(payload, options, self.signature().check)
 
     def known_options(self, payload: Any) -> Mapping[str, Any]:
         """Returns the task's options, with keys and costs computed for this payload."""
@@ -221,36 +221,38 @@ class Task(Undoable, Generic[R]):
         request = self.request(payload, {})
         return {**self.options, "keys": request.keys, "costs": request.costs}
 
-    def _checked(self, payload: Any, options: Mapping[str, Any], check: Bind) -> JobRequest:
+    def _validated_request(
+        self, payload: Any, options: Mapping[str, Any], check: Bind
+    ) -> JobRequest:
         merged = {**self.options, **options}
         if self.cache:
             merged.setdefault("cache", self.cache)
-        is_open = is_computed(merged)
-        plain = {k: v for k, v in merged.items() if k not in COMPUTED} if is_open else merged
+        has_computed = is_computed(merged)
+        plain = {k: v for k, v in merged.items() if k not in COMPUTED} if has_computed else merged
         request = job_request(self.name, payload, plain)
-        raw = ABSENT if request.payload is UNSET else given(bytes(request.payload))
+        raw = ABSENT if request.payload is UNSET else mark_explicit_null(bytes(request.payload))
         try:
             arguments = check(raw)
         except PayloadInvalid as error:
-            if OUTPUT_MARK in raw and not is_open:  # The worker resolves the reference.
+            if OUTPUT_MARK in raw and not has_computed:  # The worker resolves the reference.
                 return request
             raise PayloadInvalid(
                 f"the arguments of task {self.name} are invalid: {error}"
             ) from None
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(self.signature().marked(raw))
-        if is_open:
+        if has_computed:
             known = computed({k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name)
             request.keys, request.costs = known.get("keys") or None, known.get("costs") or None
         return request
 
-    def _call(
+    def _request_from_arguments(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], check: Bind | None = None
     ) -> JobRequest:
         signature = self.signature()
         payload, options = signature.split(args, kwargs, self.name)
         try:
-            return self._checked(payload, options, check or signature.check)
+            return self._validated_request(payload, options, check or signature.check)
         except PayloadInvalid as error:
             if not signature.might_be_all(args):
                 raise
@@ -276,7 +278,7 @@ class Task(Undoable, Generic[R]):
             PayloadInvalid: The function does not accept the arguments. Nothing was submitted.
         """
         outbox = self._take_outbox(kwargs, self.signature().names)
-        return await self._submit_request(self._call(args, kwargs), outbox)
+        return await self._submit_request(self._request_from_arguments(args, kwargs), outbox)
 
     async def submit_whole(self, payload: Any, options: dict[str, Any]) -> Handle[R]:
         """Submits a job like `submit`, but takes the whole payload instead of separate
@@ -295,12 +297,12 @@ class Task(Undoable, Generic[R]):
         if outbox is not None:
             return (await submit_to_outbox((request,), outbox))[0]
         handle = await self.app.client.submit_request(request)
-        return handle.reading(self._convert())
+        return handle.reading(self._result_converter())
 
     def submit_sync(self, *args: Any, **kwargs: Any) -> SyncHandle[R]:
         """Submits like `submit`, for code without an event loop."""
         outbox = self._take_outbox(kwargs, self.signature().names)
-        return self._submitted_sync(self._call(args, kwargs), outbox)
+        return self._submitted_sync(self._request_from_arguments(args, kwargs), outbox)
 
     def submit_whole_sync(self, payload: Any, options: dict[str, Any]) -> SyncHandle[R]:
         """Submits like `submit_whole`, for code without an event loop."""
@@ -312,7 +314,7 @@ class Task(Undoable, Generic[R]):
             return submit_to_outbox_sync((request,), outbox)[0]
         client, thread = self.app.sync_parts()
         handle = thread.call(client.submit_request(request))
-        handle.convert = self._convert()
+        handle.convert = self._result_converter()
         return SyncHandle(handle, thread)
 
     async def submit_many(
@@ -340,7 +342,9 @@ class Task(Undoable, Generic[R]):
         self, payload_list: Iterable[Any], options: SubmitOptions
     ) -> tuple[Sequence[JobRequest], Any]:
         task, given = self.with_options(**options), [*payload_list]
-        requests = task._homogeneous(given) or [task._call((payload,), {}) for payload in given]
+        requests = task._homogeneous(given) or [
+            task._request_from_arguments((payload,), {}) for payload in given
+        ]
         return requests, task._take_outbox({})
 
     def _homogeneous(self, given: Sequence[Any]) -> Sequence[JobRequest]:
@@ -359,9 +363,9 @@ class Task(Undoable, Generic[R]):
     async def _submitted_many(
         self, client: Client, requests: Sequence[JobRequest]
     ) -> list[Handle[R]]:
-        return reading_by(self._convert(), await client.submit_many(requests))
+        return reading_by(self._result_converter(), await client.submit_many(requests))
 
-    def _convert(self) -> Callable[[Any], R]:
+    def _result_converter(self) -> Callable[[Any], R]:
         if self._converter is not None:
             return self._converter
         read = payloads.converter_for(self.signature().returns)

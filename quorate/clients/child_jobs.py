@@ -39,12 +39,12 @@ class ChildJobs:
         self.keyless: dict[str, None] = {}
         self._end = end
         # A blocking client starts its event loop only if there is something to cancel.
-        self._home = RUNNER.get() or asyncio.get_running_loop()
+        self._home_loop = RUNNER.get() or asyncio.get_running_loop()
 
     def end(self) -> None:
         """Starts cancelling the children and returns at once. Any thread may call this."""
         if self.own:
-            home = self._home
+            home = self._home_loop
             with suppress(RuntimeError, ClientClosed):  # the loop has ended
                 loop = home if isinstance(home, asyncio.AbstractEventLoop) else home.loop
                 loop.call_soon_threadsafe(self._begin_end, list(self.own))
@@ -101,7 +101,7 @@ def awaited(end: EndAll, each: str) -> Iterator[None]:
         found.own.pop(each, None)
 
 
-async def submitted(
+async def register_child_jobs(
     jobs: Jobs, transport: Transport, requests: Sequence[JobRequest], ids: list[str]
 ) -> list[str]:
     """Records submitted jobs as children of the current job, and returns their ids. If the current

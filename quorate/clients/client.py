@@ -13,7 +13,7 @@ from msgspec import UNSET
 
 from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
-from .child_jobs import submitted
+from .child_jobs import register_child_jobs
 from .connection.credentials import Credentials
 from .connection.event_loop_local import PerLoop
 from .connection.sync_async_bridge import is_blocking, on_loop
@@ -25,7 +25,7 @@ from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
 from .submission_batching import ExistingJobId, Submitter, is_new, submit_all, submit_one
-from .submission_telemetry_hooks import submitting
+from .submission_telemetry_hooks import submission_telemetry
 from .transport import Consistency, Transport
 from .wait_for_many import BlockingWaiter, Waiter
 
@@ -197,15 +197,15 @@ class Client:
 
     async def submit_request(self, request: JobRequest) -> Handle[Any]:
         """Submits a prepared `JobRequest` and returns its handle. See `submit`."""
-        (sent,) = await self._large_payloads.stored((request,))
-        with submitting((sent,)):
+        (sent,) = await self._large_payloads.offload((request,))
+        with submission_telemetry((sent,)):
             if is_blocking():
                 job_id = await submit_one(self.transport, sent)
             else:
                 job_id = await self._submitters.get().submit(sent)
         if sent is not request:
             await self._large_payloads.mark_used((request,), (sent,), (job_id,))
-        (job_id,) = await submitted(self.jobs, self.transport, (sent,), [job_id])
+        (job_id,) = await register_child_jobs(self.jobs, self.transport, (sent,), [job_id])
         return Handle(self, job_id, is_new=is_new(job_id))
 
     async def submit_many(self, requests: Sequence[JobRequest]) -> list[Handle[Any]]:
@@ -214,15 +214,15 @@ class Client:
         Raises:
             BatchRefused: Some jobs were refused. The error lists the ids of the accepted jobs.
         """
-        sent = await self._large_payloads.stored(requests)
-        with submitting(sent):
+        sent = await self._large_payloads.offload(requests)
+        with submission_telemetry(sent):
             try:
                 ids = await submit_all(self.transport, sent)
             except BatchRefused as refused:
                 await self._large_payloads.mark_used(requests, sent, refused.ids)
                 raise
         await self._large_payloads.mark_used(requests, sent, ids)
-        ids = await submitted(self.jobs, self.transport, sent, ids)
+        ids = await register_child_jobs(self.jobs, self.transport, sent, ids)
         return [Handle(self, job_id, None, type(job_id) is not ExistingJobId) for job_id in ids]
 
     def handle(self, job_id: str) -> Handle[Any]:

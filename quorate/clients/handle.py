@@ -199,30 +199,30 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
                 raise self._failure(error.message, TooManyWaiting.__name__, 0) from None
 
     def _failure(self, message: str, error_type: str | None, attempt: int) -> JobFailed:
-        is_crowd = error_type == TooManyWaiting.__name__
-        kind = TooManyWaiting if is_crowd else JobFailed
+        is_exhausted = error_type == TooManyWaiting.__name__
+        kind = TooManyWaiting if is_exhausted else JobFailed
         return kind(message, job_id=self.id, error_type=error_type, attempt=attempt)
 
     async def _wait(self, timeout: Duration | None) -> JobView:
         waiter = self.client.waiter
         give_up_at = None if timeout is None else now() + to_seconds(timeout)
-        longest, trouble = FIRST_POLL_SECONDS, ""
+        poll_seconds, explanation = FIRST_POLL_SECONDS, ""
         while True:
             left = WAIT_SECONDS if give_up_at is None else give_up_at - now()
             is_crowded = waiter.is_crowded
-            seconds = max(0.0, min(WAIT_SECONDS if is_crowded else longest, left))
+            seconds = max(0.0, min(WAIT_SECONDS if is_crowded else poll_seconds, left))
             view = await waiter.wait(self.id, seconds)
             if view.finished:
                 return view
-            if view.reason == "no_worker" and seconds > 0 and not (trouble or is_crowded):
-                trouble = await self._explain_no_worker(view)
+            if view.reason == "no_worker" and seconds > 0 and not (explanation or is_crowded):
+                explanation = await self._explain_no_worker(view)
             if give_up_at is not None and now() >= give_up_at:
-                why = trouble or view.reason or ""
+                why = explanation or view.reason or ""
                 raise ResultTimeout(
                     f"the wait timed out, and job {self.id} is still "
                     f"{view.status}{why and f': {why}'}"
                 )
-            longest = WAIT_SECONDS
+            poll_seconds = WAIT_SECONDS
 
     async def _explain_no_worker(self, view: JobView) -> str:
         """Returns why no worker can take the job, and logs the reason once per queue and task.

@@ -21,7 +21,7 @@ from .app_release import resolve_release
 from .current_job import CURRENT, as_data, comes_first, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
-from .submission_telemetry_hooks import WATCHERS, trace_here
+from .submission_telemetry_hooks import WATCHERS, current_traceparent
 
 Priority = int | Literal["critical", "high", "normal", "low"]
 FIRST = 1  # the most urgent
@@ -228,7 +228,7 @@ def size_of(texts: Sequence[bytes]) -> int:
     return texts.size if isinstance(texts, HomogeneousTexts) else sum(map(len, texts))
 
 
-def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
+def encode_requests(requests: Iterable[JobRequest]) -> Sequence[bytes]:
     """Encodes job requests for sending, with the caller's trace context and priority."""
     if isinstance(requests, HomogeneousBatch):
         return requests.texts()
@@ -267,7 +267,7 @@ def _as_sent(requests: Iterable[JobRequest]) -> Iterable[JobRequest]:
             ]
         if (logical := inherited_time()) is not None:
             requests = [replace(each, logical_time=logical) for each in requests]
-    if WATCHERS and (traceparent := trace_here()):
+    if WATCHERS and (traceparent := current_traceparent()):
         requests = [
             each if each.traceparent else replace(each, traceparent=traceparent)
             for each in requests

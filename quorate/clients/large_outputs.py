@@ -86,7 +86,7 @@ class LargeOutputs:
             address = bare(os.environ.get("QUORATE_LARGE_OUTPUTS", ""))
         self.address = address
         # References must not reveal credentials.
-        self._shown = without_credentials(address).rstrip("/")
+        self._public_address = without_credentials(address).rstrip("/")
         self._opened: tuple[Any, str] | None = None
         self._proven: tuple[Any, str] | None = None  # the last one that has worked
         self._opening = threading.Lock()
@@ -142,7 +142,8 @@ class LargeOutputs:
                 outputs[name] = self._read(name)
             if (found_bytes := len(outputs[name])) != size:
                 raise OutputMissing(
-                    f"the large output is damaged: {self._shown}/{name} has {found_bytes} bytes, "
+                    f"the large output is damaged: {self._public_address}/{name} has "
+                    f"{found_bytes} bytes, "
                     f"and not the {size} that its reference names"
                 )
         parts, at = list[bytes](), 0
@@ -153,16 +154,16 @@ class LargeOutputs:
 
     def _name(self, address: str) -> str:
         folder, _, name = address.rpartition("/")
-        if folder != self._shown or not FILE_NAME.fullmatch(name):
+        if folder != self._public_address or not FILE_NAME.fullmatch(name):
             raise OutputRefused(
                 f"the reference to the large output {address[:200]} is refused: references may "
                 "only point to files that workers have written to the configured store, "
-                f"{self._shown}"
+                f"{self._public_address}"
             )
         return name
 
     def _read(self, name: str) -> bytes:
-        where = f"{self._shown}/{name}"
+        where = f"{self._public_address}/{name}"
         try:
             return self._ask(lambda files, root: bytes(files.cat_file(f"{root}/{name}")))
         except FileNotFoundError:
@@ -189,7 +190,9 @@ class LargeOutputs:
 
     def _put(self, name: str, content: bytes) -> bytes:
         self._write(name, content)
-        return msgspec.json.encode({STORED: f"{self._shown}/{name}", "bytes": len(content)})
+        return msgspec.json.encode(
+            {STORED: f"{self._public_address}/{name}", "bytes": len(content)}
+        )
 
     def mark_used(self, job_id: int, text: bytes) -> None:
         """Writes a marker for each file that `text` references, which keeps the file as long as the
@@ -203,7 +206,7 @@ class LargeOutputs:
             self._ask(lambda files, root: _write_atomically(files, root, name, content))
         except Exception as error:
             raise _store_error(
-                f"large outputs cannot be written to {self._shown}", error
+                f"large outputs cannot be written to {self._public_address}", error
             ) from error
 
     def require_known(self) -> None:
@@ -214,7 +217,7 @@ class LargeOutputs:
         if not is_address(self.address) or (scheme in LOCAL and not rest.startswith("/")):
             raise ValueError(
                 f"large outputs need an address such as s3://bucket/outputs or "
-                f"file:///shared/outputs, not {self._shown!r}"
+                f"file:///shared/outputs, not {self._public_address!r}"
             )
         try:
             import fsspec
@@ -227,7 +230,7 @@ class LargeOutputs:
             fsspec.get_filesystem_class(scheme)
         except (ImportError, ValueError) as error:
             raise ValueError(
-                f"large outputs cannot be stored in {self._shown} ({error}): {EXTRA}"
+                f"large outputs cannot be stored in {self._public_address} ({error}): {EXTRA}"
             ) from error
 
     def require_writable(self) -> None:
@@ -245,7 +248,7 @@ class LargeOutputs:
             return
         except Exception as error:
             raise _store_error(
-                f"the large outputs in {self._shown} cannot be listed", error
+                f"the large outputs in {self._public_address} cannot be listed", error
             ) from error
 
     def remove(self, names: Sequence[str]) -> int:
@@ -266,7 +269,7 @@ class LargeOutputs:
         if trouble is not None and not removed:
             raise _store_error(
                 "the store of large outputs cannot be cleaned up: nothing can be removed from "
-                f"{self._shown}",
+                f"{self._public_address}",
                 trouble,
             ) from trouble
         return removed

@@ -59,7 +59,7 @@ class LargePayloads:
         self._outputs = outputs
         self._known: _CachedStoreInfo | None = None
 
-    async def stored(self, requests: Sequence[JobRequest]) -> Sequence[JobRequest]:
+    async def offload(self, requests: Sequence[JobRequest]) -> Sequence[JobRequest]:
         """Returns the requests with oversized payloads replaced by references. Raises Unavailable
         if the store does not respond."""
         if not self._outputs.address or not any(map(_is_large, requests)):

@@ -8,7 +8,7 @@ from typing import Self
 
 from ..errors import PayloadInvalid
 from ..wire.parsing import secret_references_in_requests as markers
-from ..wire.parsing.stored_secret_references import EXPLICIT, NAME, without_explicit
+from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, NAME, without_explicit
 
 # Identifies the references that this process has made; see
 # `wire.parsing.secret_references_in_requests`. The variable lets the files that the command line
@@ -69,4 +69,4 @@ def resolved_payload(payload: bytes) -> bytes:
 def adopted(request: bytes) -> bytes:
     """Converts the secret references in another process's request to this process's
     placeholders."""
-    return markers.with_marker(request, MARKER) if request.find(EXPLICIT) >= 0 else request
+    return markers.with_marker(request, MARKER) if request.find(EXPLICIT_SECRET) >= 0 else request

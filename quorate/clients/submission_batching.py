@@ -28,7 +28,7 @@ from ..errors import (
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
-from .job_request_builder import HomogeneousTexts, JobRequest, size_of, texts_of
+from .job_request_builder import HomogeneousTexts, JobRequest, encode_requests, size_of
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
@@ -60,12 +60,12 @@ _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
 
 
-Posted = tuple[list[str | None], dict[int, QuorateError]]
+IdsAndErrors = tuple[list[str | None], dict[int, QuorateError]]
 
 
-async def _post_valid_jobs(
+async def post_batch(
     transport: Transport, jobs: Sequence[bytes], waited_seconds: float = 0.0
-) -> Posted:
+) -> IdsAndErrors:
     """Sends encoded jobs. Returns the ids (None for a refused job) and the errors by index. An
     invalid job does not make the other jobs fail."""
     try:
@@ -80,14 +80,14 @@ async def _post_valid_jobs(
     return await _repost_valid_jobs(transport, jobs, refusal, waited_seconds)
 
 
-async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: float) -> Posted:
+async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: float) -> IdsAndErrors:
     """Sends one request. The leader usually receives it in `Acceptor.try_submit`."""
-    together = (
+    compact_body = (
         jobs.together()
         if isinstance(jobs, HomogeneousTexts) and transport.accepts_compact_batch
         else None
     )
-    body = together or b"[" + b",".join(jobs) + b"]"
+    body = compact_body or b"[" + b",".join(jobs) + b"]"
     try:
         response = await transport.request(
             "POST",
@@ -97,7 +97,7 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
             waited_seconds=waited_seconds,
         )
     except ValidationError as error:
-        if together is None or error.is_repeated:
+        if compact_body is None or error.is_repeated:
             raise
         # Send the jobs separately encoded, so that the node names the invalid one.
         transport.accepts_compact_batch = False
@@ -107,7 +107,7 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
     return _ids_and_errors(response.body, len(jobs))
 
 
-def _ids_and_errors(body: bytes, job_count: int) -> Posted:
+def _ids_and_errors(body: bytes, job_count: int) -> IdsAndErrors:
     """Decodes the response to a batch submission, and logs its warnings."""
     try:
         answer = _decode_answer(body)
@@ -122,9 +122,9 @@ def _ids_and_errors(body: bytes, job_count: int) -> Posted:
         )
     _warn(answer.warnings)
     ids = answer.ids
-    for place in answer.existing:
-        if 0 <= place < len(ids) and (job_id := ids[place]) is not None:
-            ids[place] = ExistingJobId(job_id)
+    for index in answer.existing:
+        if 0 <= index < len(ids) and (job_id := ids[index]) is not None:
+            ids[index] = ExistingJobId(job_id)
     errors = {}
     for item in answer.errors:
         # The caller sees only its own job.
@@ -139,8 +139,8 @@ def is_about_trace(error: QuorateError) -> bool:
 
 
 async def _repost_without_trace(
-    transport: Transport, jobs: Sequence[bytes], posted: Posted, waited_seconds: float
-) -> Posted:
+    transport: Transport, jobs: Sequence[bytes], posted: IdsAndErrors, waited_seconds: float
+) -> IdsAndErrors:
     """Sends the jobs whose `traceparent` an older node has rejected again, without that field."""
     ids, errors = posted
     indexes = [index for index, error in errors.items() if is_about_trace(error)]
@@ -157,7 +157,7 @@ async def _repost_without_trace(
 
 async def _repost_valid_jobs(
     transport: Transport, jobs: Sequence[bytes], refusal: ValidationError, waited_seconds: float
-) -> Posted:
+) -> IdsAndErrors:
     """Sends a request again without the jobs that made the node refuse all of it, because they are
     invalid JSON or depend on unknown jobs."""
     errors = {index: fault for index, job in enumerate(jobs) if (fault := _json_error(job))}
@@ -169,7 +169,7 @@ async def _repost_valid_jobs(
     ids: list[str | None] = [None] * len(jobs)
     if indexes:
         valid = [jobs[index] for index in indexes]
-        valid_ids, valid_errors = await _post_valid_jobs(transport, valid, waited_seconds)
+        valid_ids, valid_errors = await post_batch(transport, valid, waited_seconds)
         errors |= {indexes[n]: error for n, error in valid_errors.items()}
         for index, job_id in zip(indexes, valid_ids, strict=True):
             ids[index] = job_id
@@ -180,10 +180,10 @@ def _errors_by_job(error: ValidationError, count: int) -> dict[int, QuorateError
     """Splits the error of a batch of `count` jobs into errors by job index."""
     found: dict[int, QuorateError] = {}
     for each in error.errors:
-        place = _PLACE.fullmatch(str(each.get("pointer")))
-        if place and int(place[1]) < count:
-            problem = {"code": error.code, "detail": each.get("detail"), "pointer": place[2]}
-            found.setdefault(int(place[1]), error_from_problem(error.status, problem))
+        index = _PLACE.fullmatch(str(each.get("pointer")))
+        if index and int(index[1]) < count:
+            problem = {"code": error.code, "detail": each.get("detail"), "pointer": index[2]}
+            found.setdefault(int(index[1]), error_from_problem(error.status, problem))
     return found
 
 
@@ -203,7 +203,7 @@ def _json_error(job: bytes) -> QuorateError | None:
     return ValidationError("this job is nested too deeply") if is_deep else None
 
 
-def _refused(count: int, error: QuorateError) -> Posted:
+def _refused(count: int, error: QuorateError) -> IdsAndErrors:
     return [None] * count, dict.fromkeys(range(count), error)
 
 
@@ -221,7 +221,7 @@ def _warn(warnings: Sequence[str]) -> None:
 async def submit_one(transport: Transport, request: JobRequest) -> str:
     """Submits one job in its own request and returns its id. Raises the node's error for the
     job."""
-    (job_id,), errors = await _post_valid_jobs(transport, texts_of((request,)))
+    (job_id,), errors = await post_batch(transport, encode_requests((request,)))
     if errors or job_id is None:
         raise errors.get(0) or QuorateError(_NO_ID_OR_ERROR)
     return job_id
@@ -233,14 +233,14 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
     Raises BatchRefused if any job was refused, or if a later request failed. The error lists the
     accepted jobs, so that the caller does not submit them twice.
     """
-    encoded = texts_of(requests)
+    encoded = encode_requests(requests)
     ids: list[str | None] = []
     errors: dict[int, QuorateError] = {}
     start = 0
     while start < len(encoded):
         end = _chunk_end(encoded, start, BATCH_JOBS_MAX, transport.part_bytes_max)
         try:
-            chunk_ids, chunk_errors = await _post_valid_jobs(transport, encoded[start:end])
+            chunk_ids, chunk_errors = await post_batch(transport, encoded[start:end])
         except PayloadTooLarge as error:
             if _shrink_requests(transport, encoded[start:end]):
                 continue
@@ -283,8 +283,8 @@ def _chunk_end(encoded: Sequence[bytes], start: int, jobs_max: int, bytes_max: i
 
 class _PendingSubmission(NamedTuple):
     job: bytes
-    accepted: asyncio.Future[str]
-    since: float
+    future: asyncio.Future[str]
+    queued_at: float
 
 
 class Submitter:
@@ -305,48 +305,50 @@ class Submitter:
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()
-        self._waiting.append(_PendingSubmission(texts_of((request,))[0], future, loop.time()))
+        self._waiting.append(
+            _PendingSubmission(encode_requests((request,))[0], future, loop.time())
+        )
         if self._sender is None:
-            self._sender = loop.create_task(self._send())
+            self._sender = loop.create_task(self._send_until_empty())
         return await future  # `_send_batch` resolves it.
 
-    async def _send(self) -> None:
+    async def _send_until_empty(self) -> None:
         """Sends batches until the queue is empty, and passes each error to the affected callers."""
         try:
             while self._waiting:
                 end = self._batch_end()
                 batch, self._waiting = self._waiting[:end], self._waiting[end:]
                 # Drop the jobs of callers that were cancelled before sending.
-                batch = [item for item in batch if not item.accepted.done()]
+                batch = [item for item in batch if not item.future.done()]
                 if batch:
                     await self._send_batch(batch)
         finally:
             self._sender = None
             for item in self._waiting:  # only after an abort of this task
-                item.accepted.cancel()
+                item.future.cancel()
 
     async def _send_batch(self, batch: Sequence[_PendingSubmission]) -> None:
         """Posts the jobs, and gives each caller its job's id or error."""
         began_at = asyncio.get_running_loop().time()
-        waited_seconds = max(0.0, began_at - max(batch[0].since, self._outage_since))
+        waited_seconds = max(0.0, began_at - max(batch[0].queued_at, self._outage_since))
         try:
             jobs = [item.job for item in batch]
-            ids, errors = await _post_valid_jobs(self._transport, jobs, waited_seconds)
+            ids, errors = await post_batch(self._transport, jobs, waited_seconds)
         except Exception as error:
             self._on_batch_failed(batch, error, began_at)
             return
         except asyncio.CancelledError:
             for item in batch:
-                item.accepted.cancel()
+                item.future.cancel()
             raise
         self._outage_since = math.inf
         for index, (item, job_id) in enumerate(zip(batch, ids, strict=True)):
-            if item.accepted.done():
+            if item.future.done():
                 continue
             if job_id is not None and index not in errors:
-                item.accepted.set_result(job_id)
+                item.future.set_result(job_id)
             else:
-                item.accepted.set_exception(errors.get(index) or QuorateError(_NO_ID_OR_ERROR))
+                item.future.set_exception(errors.get(index) or QuorateError(_NO_ID_OR_ERROR))
 
     def _on_batch_failed(
         self, batch: Sequence[_PendingSubmission], error: Exception, began_at: float
@@ -361,8 +363,8 @@ class Submitter:
             self._give_up(str(error))
         failure = ClosedMeanwhile() if type(error) is ClientClosed else error
         for item in batch:
-            if not item.accepted.done():
-                item.accepted.set_exception(failure)
+            if not item.future.done():
+                item.future.set_exception(failure)
 
     def _batch_end(self) -> int:
         first = [item.job for item in self._waiting[:COALESCE_JOBS_MAX]]
@@ -370,9 +372,10 @@ class Submitter:
         # Later calls have more retry time left, so they go in another batch.
         if self._outage_since < math.inf:
             latest = (
-                self._waiting[0].since + self._transport.effective_retry_seconds * RETRY_TOLERANCE
+                self._waiting[0].queued_at
+                + self._transport.effective_retry_seconds * RETRY_TOLERANCE
             )
-            while self._waiting[end - 1].since > latest:
+            while self._waiting[end - 1].queued_at > latest:
                 end -= 1
         return end
 
@@ -382,8 +385,8 @@ class Submitter:
         latest = asyncio.get_running_loop().time() - effective_retry_seconds
         if self._outage_since > latest:
             return
-        count = sum(1 for item in self._waiting if item.since <= latest)
+        count = sum(1 for item in self._waiting if item.queued_at <= latest)
         given_up, self._waiting = self._waiting[:count], self._waiting[count:]
         for item in given_up:
-            if not item.accepted.done():
-                item.accepted.set_exception(Unavailable(trouble))
+            if not item.future.done():
+                item.future.set_exception(Unavailable(trouble))

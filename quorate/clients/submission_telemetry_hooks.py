@@ -32,7 +32,7 @@ class SubmissionWatcher:
 WATCHERS: list[Any] = []
 
 
-def trace_here() -> str:
+def current_traceparent() -> str:
     """Returns the first `traceparent` that a watcher provides, or an empty string."""
     for watcher in WATCHERS:
         with harmless():
@@ -41,8 +41,8 @@ def trace_here() -> str:
     return ""
 
 
-def submitting(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
-    """Returns a context manager that enters every watcher's `submitting` hook."""
+def submission_telemetry(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
+    """Returns a context manager that enters every watcher's `submission_telemetry` hook."""
     if not WATCHERS:
         return nullcontext()
     return enter_all_watchers(lambda watcher: watcher.submitting(requests))

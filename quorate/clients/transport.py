@@ -132,7 +132,7 @@ class _Failure(NamedTuple):
     """Why one try gave no answer, and whether the request may have been applied."""
 
     error: QuorateError
-    applied: bool
+    may_have_applied: bool
     wait_seconds: float | None = None
 
 
@@ -178,9 +178,9 @@ class Transport:
     def session(self) -> aiohttp.ClientSession:
         """Returns the aiohttp session of the running loop. Raises ClientClosed after `close`,
         because a new session would leak."""
-        return self._line().session
+        return self._loop_connections().session
 
-    def _line(self) -> LoopConnections:
+    def _loop_connections(self) -> LoopConnections:
         if self._is_closed:
             raise ClientClosed
         return self._lines.get()
@@ -285,7 +285,7 @@ class Transport:
             OutcomeUnknown: The request may or may not have been applied.
             QuorateError: The cluster refused the request. The subclass matches the error code.
         """
-        body, head = (None, {}) if body is None else _with_head(body)
+        body, head = (None, {}) if body is None else _body_and_headers(body)
         head.update(headers or ())
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
@@ -296,46 +296,47 @@ class Transport:
             # A machine that is off never refuses a connection, so leave time to try every node.
             connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
         if method == "POST" and "Idempotency-Key" not in head:
-            head |= _new_key(path, retry_seconds + answer_seconds)
+            head |= _idempotency_headers(path, retry_seconds + answer_seconds)
         give_up_at = sync_async_bridge.now() + retry_seconds - waited_seconds
-        held_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
+        poll_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
         left_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
         # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
         reserve_seconds = 0.0 if replayable else min(2.0, retry_seconds / 5)
         unknown: OutcomeUnknown | None = None  # A later refusal does not resolve this.
         refusal: QuorateError | None = None  # More informative than a later timeout.
-        silent: dict[str, str] = {}  # The last error of each node that failed.
-        tries, unspent_seconds = 0, held_seconds
+        error_by_node: dict[str, str] = {}  # The last error of each node that failed.
+        tries, poll_left_seconds = 0, poll_seconds
         while True:
-            timeout = Timeout(min(answer_seconds, left_seconds + held_seconds), connect_seconds)
-            node, asked_at = self.node, sync_async_bridge.now() if unspent_seconds else 0.0
-            outcome = await self._try(
+            timeout = Timeout(min(answer_seconds, left_seconds + poll_seconds), connect_seconds)
+            node, asked_at = self.node, sync_async_bridge.now() if poll_left_seconds else 0.0
+            outcome = await self._send_and_track_node(
                 node, method, path, body=body, query=query, head=head, timeout=timeout,
                 is_repeated=unknown is not None,
             )  # fmt: skip
             if isinstance(outcome, Response):
                 return outcome
             # The try failed. The rest of the loop decides whether and when to try again.
-            if outcome.applied and method != "GET":
+            if outcome.may_have_applied and method != "GET":
                 unknown = OutcomeUnknown(str(outcome.error), status=outcome.error.status)
                 if not replayable:
                     raise unknown
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
             tries += 1
-            held = min(
-                _held_seconds(outcome, sync_async_bridge.now() - asked_at, timeout), unspent_seconds
+            polled = min(
+                _polled_seconds(outcome, sync_async_bridge.now() - asked_at, timeout),
+                poll_left_seconds,
             )
-            give_up_at, unspent_seconds = give_up_at + held, unspent_seconds - held
+            give_up_at, poll_left_seconds = give_up_at + polled, poll_left_seconds - polled
             pause = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
             left_seconds = give_up_at - sync_async_bridge.now() - pause
             # Keep the earlier error if the last try had hardly any time.
             is_short = timeout.total < connect_seconds
-            silent[node] = (is_short and silent.get(node)) or str(outcome.error)
+            error_by_node[node] = (is_short and error_by_node.get(node)) or str(outcome.error)
             if outcome.error.status:
                 refusal = outcome.error
-            is_asked = self.retry_seconds is not None or len(silent) >= len(self.nodes)
-            if left_seconds <= reserve_seconds and (is_asked or tries >= 2 * len(self.nodes)):
+            may_give_up = self.retry_seconds is not None or len(error_by_node) >= len(self.nodes)
+            if left_seconds <= reserve_seconds and (may_give_up or tries >= 2 * len(self.nodes)):
                 if unknown is not None and refusal is not None:
                     why = str(refusal).partition(";")[0]  # the rest says that nothing was applied
                     raise OutcomeUnknown(
@@ -343,7 +344,7 @@ class Transport:
                         f"may have been applied: {unknown}",
                         status=refusal.status,
                     )
-                raise unknown or refusal or Unavailable("; ".join(silent.values()))
+                raise unknown or refusal or Unavailable("; ".join(error_by_node.values()))
             if self.retry_seconds is None:
                 left_seconds = max(left_seconds, connect_seconds)
             await self.pause(pause, outcome.error)
@@ -360,7 +361,7 @@ class Transport:
         if self._is_closed:
             raise ClosedMeanwhile(trouble)
 
-    async def _try(
+    async def _send_and_track_node(
         self,
         node: str,
         method: str,
@@ -373,7 +374,7 @@ class Transport:
         is_repeated: bool,
     ) -> Response | _Failure:
         try:
-            outcome = await self._ask(
+            outcome = await self._send_once(
                 node, method, path, body=body, query=query, head=head, timeout=timeout
             )
         except QuorateError as error:
@@ -410,7 +411,7 @@ class Transport:
     def _leave(self, node: str, *, is_silent: bool) -> None:
         """Records a failure of `node` and switches to the next node, unless that has happened."""
         now = time.monotonic()
-        self._addresses.left(node, now, is_silent=is_silent)
+        self._addresses.record_failure(node, now, is_silent=is_silent)
         if self._node == node:
             self._node = self._addresses.in_turn(now)[0]
 
@@ -419,7 +420,7 @@ class Transport:
         if leader is not None and self._addresses.may_follow(leader, time.monotonic()):
             self._node = leader
 
-    async def _ask(
+    async def _send_once(
         self,
         node: str,
         method: str,
@@ -432,7 +433,7 @@ class Transport:
     ) -> Response | _Failure:
         try:
             if not sync_async_bridge.is_blocking():
-                answer = await self._line().ask(
+                answer = await self._loop_connections().ask(
                     method, node, path, body=body, query=query, head=head, timeout=timeout
                 )
             else:
@@ -441,27 +442,27 @@ class Transport:
             response = Response(*answer)
             self.hides_payloads |= response.headers.get(PAYLOADS_HEADER) == "hidden"
         except NOT_SENT as error:
-            return _Failure(Unavailable(f"cannot reach {node}: {error}"), applied=False)
+            return _Failure(Unavailable(f"cannot reach {node}: {error}"), may_have_applied=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             if not self._was_answered and await speaks_tls(node):
                 message = f"{node} speaks https: write https://{node.partition('://')[2]}"
-                return _Failure(Unavailable(message), applied=False)
+                return _Failure(Unavailable(message), may_have_applied=False)
             text = str(error) or type(error).__name__
-            return _Failure(Unavailable(f"{node} gave no answer: {text}"), applied=True)
+            return _Failure(Unavailable(f"{node} gave no answer: {text}"), may_have_applied=True)
         if response.status < 400:
             return response
         return _classify_error(response)
 
 
-def _held_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> float:
+def _polled_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> float:
     """Returns how much of a failed try was a normal long poll instead of an outage. A try that
     timed out counts as an outage, because the node may have been down all along."""
-    has_arrived = failure.applied or failure.error.status
+    has_arrived = failure.may_have_applied or failure.error.status
     is_in_time = took_seconds < timeout.total - TIMER_SLACK_SECONDS
     return took_seconds if has_arrived and is_in_time else 0.0
 
 
-def _with_head(body: bytes) -> tuple[bytes, dict[str, str]]:
+def _body_and_headers(body: bytes) -> tuple[bytes, dict[str, str]]:
     """Returns the body as it is sent, and the headers that describe it. Raises PayloadInvalid."""
     head = {"Content-Type": "application/json"}
     if body.find(secret_reference.MARKER_BYTES) < 0:
@@ -513,7 +514,7 @@ def _pause_seconds(tries: int, nodes: int, asked: float | None) -> float:
     return random.uniform(longest / 4, longest)
 
 
-def _new_key(path: str, call_seconds: float) -> dict[str, str]:
+def _idempotency_headers(path: str, call_seconds: float) -> dict[str, str]:
     """Returns the headers that make a POST idempotent. They are the same for every try."""
     key = os.urandom(16).hex()
     if path not in SUBMISSIONS:

@@ -16,7 +16,7 @@ from ..errors import ClientClosed, ClosedMeanwhile
 from .connection.sync_async_bridge import is_blocking, on_loop
 from .response_types import FINISHED, ItemResult, JobView
 
-BLOCKING_MAX = 64
+LONG_POLLS_MAX = 64
 WARNINGS_MAX = 1_000
 READS_MAX = 32  # The most concurrent job fetches for waits without a long poll.
 ASK_IDS_MAX = 500
@@ -58,7 +58,7 @@ class BlockingWaiter(_Reported):
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
         """Returns the job when it finishes, or in its current state after `seconds`."""
-        if len(self._waiting) >= BLOCKING_MAX or not is_blocking():
+        if len(self._waiting) >= LONG_POLLS_MAX or not is_blocking():
             await on_loop()
             return await self._shared().wait(job_id, seconds)
         self._waiting.add(call := object())
@@ -86,7 +86,7 @@ class Waiter(_Reported):
     @property
     def is_crowded(self) -> bool:
         """Whether all long polls are in use, so that further waits should send few requests."""
-        return self._long_polls >= BLOCKING_MAX
+        return self._long_polls >= LONG_POLLS_MAX
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
         """Returns the job when it finishes, or in its current state after `seconds`.
@@ -94,7 +94,7 @@ class Waiter(_Reported):
         The wait uses its own long poll. If BLOCKING_MAX long polls are already open, it shares
         periodic status requests with the other waits until a long poll is free.
         """
-        if self._long_polls < BLOCKING_MAX:
+        if self._long_polls < LONG_POLLS_MAX:
             self._long_polls += 1
             return await self._long_poll(job_id, seconds)
         return await self._wait_without_long_poll(job_id, seconds)

@@ -13,7 +13,7 @@ from ..application.context import GetContext
 from ..application.payload_binding import OPEN
 from ..application.tasks import Task
 from ..clients.payloads import LARGE_BYTES
-from ..wire.parsing.flags_encoded_as_whitespace import ALONE, MARK_BYTES
+from ..wire.parsing.flags_encoded_as_whitespace import MARK_BYTES, SINGLE_ARGUMENT
 from .base import Executor, Tools
 from .cpu_and_memory_metering import LoopMeter
 
@@ -27,25 +27,25 @@ class AsyncFunction(Executor):
         self._bind = signature.bind
         self._context = signature.context
         self.non_retryable = task.non_retryable
-        self.waits = False
+        self.needs_own_task = False
         is_simple = signature.context is None and _takes_value(self._function)
-        self._read_one = signature.read_one if is_simple else None
+        self._decode_argument = signature.read_one if is_simple else None
         if tools.measures:
             self._function = LoopMeter().around(self._function)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Decodes the payload and makes the coroutine."""
-        is_open = payload[:1] in OPEN and payload[:MARK_BYTES] != ALONE
-        if self._read_one is None or is_open or len(payload) >= LARGE_BYTES:
-            return self._start_bound(payload, get_context)
+        needs_binding = payload[:1] in OPEN and payload[:MARK_BYTES] != SINGLE_ARGUMENT
+        if self._decode_argument is None or needs_binding or len(payload) >= LARGE_BYTES:
+            return self._start_with_keywords(payload, get_context)
         try:
-            value = self._read_one(payload)
+            value = self._decode_argument(payload)
         except Exception:  # The slow path raises a clearer error.
-            return self._start_bound(payload, get_context)
+            return self._start_with_keywords(payload, get_context)
         coroutine: Awaitable[Any] = self._function(value)
         return coroutine
 
-    def _start_bound(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
+    def _start_with_keywords(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         arguments = self._bind(payload)
         if self._context is not None:
             arguments[self._context] = get_context()

@@ -104,7 +104,7 @@ class Tools:
         self.sandbox: SandboxSetup | None = None
         self.recycling = RecycleLimits()  # when pool processes are replaced
         self.fork_server: ForkServer | None = None  # without it, each process is a new interpreter
-        self.lend: Callable[[int], None] = lambda count: None  # frees or reclaims slots
+        self.release_slots: Callable[[int], None] = lambda count: None  # frees or reclaims slots
         # Receives an attempt's key, its seconds without a slot, and its total seconds.
         self.slotless: Callable[[tuple[int, int], float, float], None] = lambda *args: None
         self.on_leaving: list[Callable[[], None]] = []
@@ -213,7 +213,7 @@ class Executor(ABC):
     # True for a plain function, which an interruption can hit between its effect and its return.
     is_plain = False
     # False until one of its jobs has awaited something. Until then its jobs share an asyncio task.
-    waits = True
+    needs_own_task = True
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS
     fallback_timeout_ms = 0  # For jobs that leave their time limit to the worker.

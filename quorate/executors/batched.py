@@ -82,7 +82,7 @@ class Batched(Executor):
             group.timer = loop.call_later(self._batch.wait_seconds, self._begin, key, group)
         group.members[member] = None
         self._gathered += 1
-        self._tools.lend(1)
+        self._tools.release_slots(1)
         try:
             if len(group.members) >= self._batch.size or self._tools.is_leaving:
                 self._begin(key, group)
@@ -93,7 +93,7 @@ class Batched(Executor):
             await self._leave(key, group, member)
             raise
         finally:
-            self._tools.lend(-1)
+            self._tools.release_slots(-1)
             took = loop.time() - began
             self._tools.slotless(context.key, took - member.slot_seconds, took)
 
@@ -136,7 +136,7 @@ class Batched(Executor):
         assert group.timer is not None
         group.timer.cancel()
         self._gathered -= len(group.members)
-        self._tools.lend(-1)
+        self._tools.release_slots(-1)
         loop = asyncio.get_running_loop()
         group.call = loop.create_task(self._call(group), context=group.variables)
 
@@ -159,7 +159,7 @@ class Batched(Executor):
                 if not member.result.done():
                     member.result.set_exception(error)
         finally:
-            self._tools.lend(1)
+            self._tools.release_slots(1)
 
     async def _timed(self, members: Sequence[_Member]) -> Sequence[Any]:
         """Runs the batch, and divides its duration among its jobs."""

@@ -59,15 +59,15 @@ class _Tail:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._kept = bytearray()
+        self._buffer = bytearray()
         self._total = 0
         self._line = bytearray()  # the unfinished line
 
     def add(self, chunk: bytes) -> None:
         self._total += len(chunk)
-        self._kept += chunk
-        if len(self._kept) > TAIL_BYTES_MAX:
-            del self._kept[: len(self._kept) - TAIL_BYTES_MAX]
+        self._buffer += chunk
+        if len(self._buffer) > TAIL_BYTES_MAX:
+            del self._buffer[: len(self._buffer) - TAIL_BYTES_MAX]
         lines, end, rest = chunk.rpartition(b"\n")
         if end or len(self._line) > LOG_BYTES_MAX:
             self._log(self._line + lines)
@@ -83,8 +83,8 @@ class _Tail:
         self._context.log(text[-LOG_BYTES_MAX:].decode(errors="replace"))
 
     def text(self) -> str:
-        text = self._kept.decode(errors="replace")
-        dropped = self._total - len(self._kept)
+        text = self._buffer.decode(errors="replace")
+        dropped = self._total - len(self._buffer)
         return f"[{dropped} bytes dropped]\n{text}" if dropped else text
 
 

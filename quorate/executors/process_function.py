@@ -96,7 +96,7 @@ class ProcessFunction(Executor):
         except BaseException:
             await asyncio.shield(pool.drop(process))
             raise
-        pool.give(process)
+        pool.release(process)
         if isinstance(ended, wire.Halted):
             if not context.cancelled:  # Only the function knew that its job is cancelled.
                 context.begin_clean_up()

@@ -117,7 +117,7 @@ class ProcessPool:
         self._idle.append(process)
         self._changed.set()
 
-    def give(self, process: PoolProcess) -> None:
+    def release(self, process: PoolProcess) -> None:
         """Returns a process to the pool after its job, or retires it."""
         process.jobs += 1
         if self._needs_recycling(process):

@@ -23,7 +23,7 @@ from msgspec import UNSET
 
 from ..application.tasks import Task
 from ..clients import payloads
-from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, given
+from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
 from .eager_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
 from .mocked_steps import Script
@@ -125,7 +125,7 @@ async def survives_interruptions(
 
 
 def _raw(payload: Any) -> bytes:
-    return ABSENT if payload is UNSET else given(payloads.encode(payload))
+    return ABSENT if payload is UNSET else mark_explicit_null(payloads.encode(payload))
 
 
 def _pairs(events: Events) -> list[tuple[str, Any]]:

@@ -60,7 +60,7 @@ class SavedStore(MemoryStore):
     def __init__(self) -> None:
         super().__init__()
         self.snapshots: list[Snapshot] = []
-        self.is_whole = True  # False for a copy, which takes no snapshots.
+        self.is_original = True  # False for a copy, which takes no snapshots.
 
     def copy(self) -> Self:
         made = copy.copy(self)
@@ -69,12 +69,12 @@ class SavedStore(MemoryStore):
                 setattr(made, name, value.copy())
         assert isinstance(self.mailbox, MemoryMailbox)
         made.mailbox = self.mailbox.copy()
-        made._listeners, made.snapshots, made.is_whole = [], [], False
+        made._listeners, made.snapshots, made.is_original = [], [], False
         return made
 
     async def send_move(self, move: StepMove) -> MoveAnswer:
         answer = await super().send_move(move)
-        if self.is_whole and move.kind not in ("leave", "close"):
+        if self.is_original and move.kind not in ("leave", "close"):
             self.snapshots.append(Snapshot(move.name, self.copy()))
         return answer
 
@@ -124,7 +124,7 @@ class Interruptions:
             return Outcome("takes a different path")
         except Exception as error:
             return Outcome(f"raises {type_name(error)}: {text_of(error)}", error=error)
-        return Outcome(f"returns {_shown(payloads.encode_result(value))}", value)
+        return Outcome(f"returns {_truncated(payloads.encode_result(value))}", value)
 
     def _next(self, before: ContextStub, store: MemoryStore) -> ContextStub:
         """Returns the context of the attempt that follows `before` and finds `store`."""
@@ -175,14 +175,14 @@ class Interruptions:
         for key, asked in again.asked.items():
             if key not in expected_steps:
                 return (
-                    f"the replay reaches {names.shown(key)!r} ({asked.place}), which the "
+                    f"the replay reaches {names.format_key(key)!r} ({asked.place}), which the "
                     "first run did not"
                 )
             for before, now in zip(expected_steps[key].what, asked.what, strict=False):
                 if None not in (before, now) and before != now:
                     return (
-                        f"{names.shown(key)!r} ({asked.place}) gets {_shown(now)} in the "
-                        f"replay, but got {_shown(before)} in the first run"
+                        f"{names.format_key(key)!r} ({asked.place}) gets {_truncated(now)} in the "
+                        f"replay, but got {_truncated(before)} in the first run"
                     )
         for item in store.ended:
             if (key := names.read(item.name)) not in again.asked and decision_of(item) is None:
@@ -195,7 +195,7 @@ class Interruptions:
 
     def _described(self, key: bytes) -> str:
         asked = self._reference_script.asked.get(key)
-        return repr(names.shown(key)) + (f" ({asked.place})" if asked and asked.place else "")
+        return repr(names.format_key(key)) + (f" ({asked.place})" if asked and asked.place else "")
 
     async def _suspend_at_waits(self, store: SavedStore) -> None:
         """Suspends and resumes the function at every wait, as a worker does for long waits."""
@@ -222,7 +222,7 @@ def _spread(snapshots: Sequence[Snapshot]) -> Sequence[Snapshot]:
     return [snapshots[place * len(snapshots) // count] for place in range(count)]
 
 
-def _shown(text: bytes | None) -> str:
+def _truncated(text: bytes | None) -> str:
     decoded = (text or b"").decode()
     return decoded if len(decoded) <= SHOWN_CHARS else f"{decoded[:SHOWN_CHARS]}..."
 

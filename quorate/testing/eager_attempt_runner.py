@@ -23,9 +23,9 @@ from ..application.durable.step_threads import STEP
 from ..clients import payloads
 from ..clients.wait_reports_for_deadlocks import LOCK_OWNERS
 from ..errors import BeginAgain, NonRetryable, RetryLater
-from ..wire.parsing.flags_encoded_as_whitespace import given
+from ..wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
 from .memory_step_store import MemoryStore
-from .run_single_attempt import run_alone
+from .run_single_attempt import run_in_own_task
 from .stub_context import ContextStub, HasLeft
 
 if TYPE_CHECKING:
@@ -175,7 +175,7 @@ class Run:
             after_ms = math.ceil(self._store.away_seconds * 1000)
             return Failed("retry_later", "waits", True, context.log_text(), after_ms, True)
         except BeginAgain as again:
-            self._raw = given(payloads.encode(again.payload))
+            self._raw = mark_explicit_null(payloads.encode(again.payload))
             self._store, self.undos = EagerStore.after(self._store), []
             self._mailbox.begin_again()
             return self._postpone(context, again)
@@ -231,7 +231,7 @@ class Run:
                     limit.reschedule(0)
 
             self._interrupt = partial(loop.call_soon_threadsafe, interrupt)
-            return await run_alone(_finished(work, context), context)
+            return await run_in_own_task(_finished(work, context), context)
 
     async def _call(self, context: ContextStub) -> Any:
         task, signature = self._task, self._task.signature()

@@ -39,7 +39,7 @@ from ..clients.transport import Response, refuse
 from ..errors import BatchRefused, NonRetryable, QuorateError
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX
-from ..wire.parsing.stored_secret_references import EXPLICIT, named_in
+from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, named_in
 from ..wire.parsing.trace_context_in_payload import split_origin
 from . import fake_questions
 from .eager_attempt_runner import Completed, Failed, Outcome, Run, has_loop
@@ -710,7 +710,7 @@ class FakeCluster:
         try:
             return await filling if has_loop() else asyncio.run(filling)
         except SecretMissing as error:
-            if payload.find(EXPLICIT) >= 0:
+            if payload.find(EXPLICIT_SECRET) >= 0:
                 raise
             logger.warning(TEXT_REFERENCE, job.job_id, job.name, error)
             return payload
@@ -733,7 +733,7 @@ class FakeCluster:
         output = await handle.result()
         if asked.undo is not None:
             caller.undos.append((asked.undo, job.id))
-        return output if asked.task is None else asked.task._convert()(output)
+        return output if asked.task is None else asked.task._result_converter()(output)
 
     def _inheriting(self, caller: Run, request: JobRequest) -> JobRequest:
         """Returns the request with the metadata and keys that a real node would add."""

@@ -77,7 +77,7 @@ class Script:
         value = self._given.get(key)
         if key not in self._given or isinstance(value, BaseException):
             return
-        label = f"the value in `steps` for {names.shown(key)!r}"
+        label = f"the value in `steps` for {names.format_key(key)!r}"
         try:
             payloads.decoder_for(returns, label)(payloads.encode_result(value))
         except PayloadInvalid as error:
@@ -93,7 +93,7 @@ class Script:
         text = payloads.encode(self._answers[found])
         schema, value = msgspec.json.decode(question.schema), msgspec.json.decode(text)
         if (wrong := misfit(schema, value)) is not None:
-            label = names.shown(found)
+            label = names.format_key(found)
             raise TypeError(
                 f"the value in `answers` for {label!r} does not match the question's type: "
                 f"{wrong.text}"
@@ -107,14 +107,14 @@ class Script:
     def unused(self) -> str:
         """Describes a mock that was not used, or returns an empty string."""
         for key in self._given.keys() & self.asked.keys() - self._steps:
-            label = f"`steps` has {names.shown(key)!r}, which is a wait and not a step"
+            label = f"`steps` has {names.format_key(key)!r}, which is a wait and not a step"
             return f"{label}: give answers to questions in `answers`, and events in `events`"
         given = {"steps": self._given, "answers": self._answers}
         used = {*self.asked, *self._answered}
         for label, by_key in given.items():
-            unused = [repr(names.shown(key)) for key in by_key if key not in used]
+            unused = [repr(names.format_key(key)) for key in by_key if key not in used]
             if unused:
-                asked = ", ".join(repr(names.shown(key)) for key in self.asked) or "nothing"
+                asked = ", ".join(repr(names.format_key(key)) for key in self.asked) or "nothing"
                 return f"`{label}` has {', '.join(unused)}, but the function only reached {asked}"
         return ""
 

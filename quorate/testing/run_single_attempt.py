@@ -28,10 +28,10 @@ async def run_attempt(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
     """Returns the task's result. Raises HasLeft if the durable function was suspended."""
     stub.recorder.event_loop = asyncio.get_running_loop()
     stub.recorder.non_retryable = task.non_retryable
-    return await run_alone(_run(task, raw, stub), stub)
+    return await run_in_own_task(_run(task, raw, stub), stub)
 
 
-async def run_alone(work: Coroutine[Any, Any, Any], stub: ContextStub) -> Any:
+async def run_in_own_task(work: Coroutine[Any, Any, Any], stub: ContextStub) -> Any:
     """Runs `work` in its own asyncio task, so that idle detection sees what the function waits for,
     and not what the test waits for."""
     recorder, variables = stub.recorder, copy_context()

@@ -129,7 +129,7 @@ def _resolved(root: Schema, reference: Any) -> Schema | None:
 Misfits = Iterator[Misfit]
 
 
-class _Here(NamedTuple):
+class _ValidationContext(NamedTuple):
     """The value being validated, with its location and its subschema."""
 
     value: Any
@@ -152,7 +152,7 @@ class _Validator:
         self._work = 0
         # Both are keyed by `id`: schema and answer outlive the check, and so do their parts.
         self._choices: dict[int, tuple[set[tuple[type, Any]], list[Any]]] = {}
-        self._shown: dict[int, str] = {}
+        self._previews: dict[int, str] = {}
 
     def charge(self, *things: Any) -> None:
         """Adds the cost of scanning these values to the work done. Raises _TooLong at the limit."""
@@ -177,13 +177,13 @@ class _Validator:
         self.charge(compound)
         return value in compound
 
-    def shown(self, value: Any) -> str:
+    def preview(self, value: Any) -> str:
         """Returns the start of a value's JSON for an error message, and caches it."""
-        if id(value) not in self._shown:
+        if id(value) not in self._previews:
             text = msgspec.json.encode(value).decode()
             is_long = len(text) > SHOWN_CHARACTERS
-            self._shown[id(value)] = f"{text[:SHOWN_CHARACTERS]}..." if is_long else text
-        return self._shown[id(value)]
+            self._previews[id(value)] = f"{text[:SHOWN_CHARACTERS]}..." if is_long else text
+        return self._previews[id(value)]
 
     def at(self, schema: Any, value: Any, place: str, depth: int) -> Misfits:
         self.steps += 1
@@ -194,23 +194,23 @@ class _Validator:
                 yield Misfit(place, "no value is allowed here")
             return
         self.charge(place, schema)
-        here = _Here(value, place, depth + 1, schema)
+        here = _ValidationContext(value, place, depth + 1, schema)
         for name, argument in schema.items():
             if (check := CHECKS.get(name)) is not None:
                 yield from check(self, argument, here)
 
 
-def _wanted(validator: _Validator, here: _Here, called: str) -> Misfit:
+def _wanted(validator: _Validator, here: _ValidationContext, called: str) -> Misfit:
     validator.charge(called)
-    return Misfit(here.place, f"{TAKES}{called}, not {validator.shown(here.value)}")
+    return Misfit(here.place, f"{TAKES}{called}, not {validator.preview(here.value)}")
 
 
-def _reference(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _reference(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     validator.charge(argument)
     yield from validator.at(_resolved(validator.root, argument), here.value, here.place, here.depth)
 
 
-def _type(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _type(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     names = argument if isinstance(argument, list) else [argument]
     validator.charge(names)
     for name in names:
@@ -223,7 +223,7 @@ def _type(validator: _Validator, argument: Any, here: _Here) -> Misfits:
     yield _wanted(validator, here, called)
 
 
-def _format(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _format(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     kind, called = FORMATS[argument]
     if isinstance(here.value, str):
         validator.charge(here.value)
@@ -233,19 +233,19 @@ def _format(validator: _Validator, argument: Any, here: _Here) -> Misfits:
             yield _wanted(validator, here, called)
 
 
-def _enum(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _enum(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     if not validator.is_among(here.value, argument):
         choices = ", ".join(msgspec.json.encode(each).decode() for each in argument[:CHOICES_SHOWN])
         more = ", ..." if len(argument) > CHOICES_SHOWN else ""
         yield _wanted(validator, here, f"one of {choices}{more}" if len(argument) > 1 else choices)
 
 
-def _constant(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _constant(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     if type(argument) is not type(here.value) or argument != here.value:
         yield _wanted(validator, here, msgspec.json.encode(argument).decode())
 
 
-def _any(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _any(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     """Checks `anyOf`. Reports an error inside a nearly matching option, or else lists all
     options."""
     found: list[Misfit] = []
@@ -262,12 +262,12 @@ def _any(validator: _Validator, argument: Any, here: _Here) -> Misfits:
     yield _wanted(validator, here, " or ".join(dict.fromkeys(texts)))
 
 
-def _all(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _all(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     for each in argument:
         yield from validator.at(each, here.value, here.place, here.depth)
 
 
-def _required(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _required(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     validator.charge(argument)
     for name in argument if isinstance(here.value, dict) else ():
         # Earlier releases stored questions that require something other than names.
@@ -275,14 +275,14 @@ def _required(validator: _Validator, argument: Any, here: _Here) -> Misfits:
             yield Misfit(here.below(name), "this is missing")
 
 
-def _properties(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _properties(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     validator.charge(argument)
     for name, part in argument.items() if isinstance(here.value, dict) else ():
         if name in here.value:
             yield from validator.at(part, here.value[name], here.below(name), here.depth)
 
 
-def _others(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _others(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     known = here.schema.get("properties", {})
     validator.charge(known)
     for name, value in here.value.items() if isinstance(here.value, dict) else ():
@@ -296,24 +296,24 @@ def _others(validator: _Validator, argument: Any, here: _Here) -> Misfits:
             yield from validator.at(argument, value, here.below(name), here.depth)
 
 
-def _first_items(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _first_items(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     values = here.value if isinstance(here.value, list) else []
     for at, (part, value) in enumerate(zip(argument, values, strict=False)):
         yield from validator.at(part, value, here.below(at), here.depth)
 
 
-def _items(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+def _items(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
     first = len(here.schema.get("prefixItems", ()))
     values = here.value if isinstance(here.value, list) else []
     for at, value in enumerate(islice(values, first, None), first):
         yield from validator.at(argument, value, here.below(at), here.depth)
 
 
-Check = Callable[[_Validator, Any, _Here], Misfits]
+Check = Callable[[_Validator, Any, _ValidationContext], Misfits]
 
 
 def _bound(kinds: tuple[type, ...], is_kept: Callable[[Any, Any], bool], called: str) -> Check:
-    def check(validator: _Validator, argument: Any, here: _Here) -> Misfits:
+    def check(validator: _Validator, argument: Any, here: _ValidationContext) -> Misfits:
         is_meant = isinstance(here.value, kinds) and not isinstance(here.value, bool)
         if is_meant and not is_kept(here.value, argument):
             yield _wanted(validator, here, called.format(argument))

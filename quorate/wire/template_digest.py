@@ -57,16 +57,16 @@ def _defaults(request: type[Struct]) -> dict[str, Any]:
 
 def digest_of(content: bytes) -> str:
     """Returns the digest of a template's content. 1.0 and 1 give the same digest."""
-    same = msgspec.json.encode(whole(msgspec.json.decode(content)), order="deterministic")
+    same = msgspec.json.encode(floats_to_ints(msgspec.json.decode(content)), order="deterministic")
     return hashlib.blake2b(same, digest_size=16).hexdigest()
 
 
-def whole(tree: Any) -> Any:
+def floats_to_ints(tree: Any) -> Any:
     """Returns a JSON value with its integral floats converted to ints."""
     if isinstance(tree, float) and tree.is_integer():
         return int(tree)
     if isinstance(tree, list):
-        return [whole(inner) for inner in tree]
+        return [floats_to_ints(inner) for inner in tree]
     if isinstance(tree, dict):
-        return {name: whole(inner) for name, inner in tree.items()}
+        return {name: floats_to_ints(inner) for name, inner in tree.items()}
     return tree

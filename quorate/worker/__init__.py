@@ -58,7 +58,7 @@ from .secrets import SecretReader
 from .served_tasks_and_queues import (
     application_of,
     end_leftovers,
-    left_out,
+    excluded_builtins,
     log_tasks,
     queues_of,
     require_engines,
@@ -197,7 +197,7 @@ class Worker:
             raise ValueError("the resource limits of jobs must be 0 (none) or more")
         bound = built_in_queues or {}
         self.containers, self.engines = containers or ContainerRules(), engines or Engines()
-        without = left_out(without, self.containers, self.engines)
+        without = excluded_builtins(without, self.containers, self.engines)
         require_valid_built_in_queues(bound, without, app)
         self.limits, self.sandbox, self.without = limits or JobLimits(), sandbox, {*without, *bound}
         self._http_to = AddressRules.parse(http_to)
@@ -322,7 +322,7 @@ class Worker:
         executors = self.make_executors(tasks, tools, plain=plain, without=self.without)
         outbox = ReportQueue(has_price=tools.measures)
         runner = self._runner = self.make_runner(executors, outbox, self.slots)
-        tools.lend, tools.slotless = runner.lend, outbox.measures.put_slotless
+        tools.release_slots, tools.slotless = runner.release_slots, outbox.measures.put_slotless
         secrets = SecretReader(self.nodes, self._credentials, outbox.mask)
         outputs = OutputStore(self._large_outputs, outbox.mask, secrets)
         runner.resolve_references, runner.store_large_output = outputs.fill, outputs.keep

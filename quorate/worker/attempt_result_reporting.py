@@ -40,10 +40,10 @@ def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
 class OutcomeReporter:
     """Reports the outcomes of attempts to the report queue, the log and the watchers."""
 
-    def __init__(self, outbox: ReportQueue) -> None:
-        self._reports = outbox
+    def __init__(self, reports: ReportQueue) -> None:
+        self._reports = reports
 
-    def settle(
+    def report_outcome(
         self, run: RunningAttempt, output: bytes | None, error: BaseException | None
     ) -> None:
         """Reports the attempt's result, which depends on its stop reason and its error."""
@@ -62,11 +62,11 @@ class OutcomeReporter:
         elif reason == TIMEOUT:
             self._fail_timeout(run, error)
         elif error is None:
-            self._reports.completed(run.key, output, run.log_text())
+            self._reports.add_success(run.key, output, run.log_text())
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
             message = "" if isinstance(error, asyncio.CancelledError) else text_of(error)
             message = message or "the attempt was stopped at the cluster's request"
-            self._reports.failed(run.key, "cancelled", message, False, run.log_text())
+            self._reports.add_failure(run.key, "cancelled", message, False, run.log_text())
         elif reason == RELEASED and isinstance(error, asyncio.CancelledError):
             self.hand_back(run, error)
         else:
@@ -83,7 +83,7 @@ class OutcomeReporter:
             "because it must not run twice"
         )
         self._log(run, "worker_stopped", message, None, is_final=True)
-        self._reports.failed(run.key, "worker_stopped", message, False, run.log_text())
+        self._reports.add_failure(run.key, "worker_stopped", message, False, run.log_text())
 
     def _fail(self, run: RunningAttempt, error: BaseException) -> None:
         error = cause_of(run.created_context, error)
@@ -106,7 +106,7 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         message = text_of(error) or error_type
         self._log(run, error_type, message, error, is_final=not retryable)
-        self._reports.failed(
+        self._reports.add_failure(
             run.key, error_type, message, retryable, run.log_text(), retry_after_ms(error)
         )
 
@@ -119,7 +119,7 @@ class OutcomeReporter:
             run.definition.name,
             shown,
         )
-        self._reports.failed(
+        self._reports.add_failure(
             run.key, "retry_later", message, True, run.log_text(), after_ms, postpones=True
         )
 
@@ -132,7 +132,7 @@ class OutcomeReporter:
             run.context().keep_log(trace)
         retryable = "timeout" in run.definition.executor.repeats
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
-        self._reports.failed(run.key, TIMEOUT, message, retryable, run.log_text())
+        self._reports.add_failure(run.key, TIMEOUT, message, retryable, run.log_text())
 
     def _log(
         self,
@@ -177,4 +177,4 @@ class OutcomeReporter:
         message = f"unknown task {name!r}: {advice}; this worker knows: {', '.join(sorted(known))}"
         message = message[:MESSAGE_CHARS_MAX]
         log_failure(key, name, "unknown_task", message, None)
-        self._reports.failed(key, "unknown_task", message, False, None)
+        self._reports.add_failure(key, "unknown_task", message, False, None)

@@ -216,7 +216,7 @@ class JobLease:
         delay."""
         return get_running_loop().time() - self._doubt_seconds
 
-    def is_sure(self, held_at: float) -> bool:
+    def is_certainly_held(self, held_at: float) -> bool:
         """Returns whether a job that was owned at `held_at` is certainly still owned."""
         since = get_running_loop().time() - self._doubt_seconds
         return held_at >= self._lapsed_at and self._last_frame_at >= since

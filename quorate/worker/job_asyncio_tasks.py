@@ -36,17 +36,17 @@ SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and hear
 class JobTasks(JobPort):
     """The part of the runner that tracks attempts and runs them in asyncio tasks."""
 
-    def __init__(self, outbox: ReportQueue, lend: Callable[[int], None]) -> None:
-        super().__init__(outbox, lend)
+    def __init__(self, reports: ReportQueue, release_slots: Callable[[int], None]) -> None:
+        super().__init__(reports, release_slots)
         self.accepting = True
         self.finished_count = 0
         self._running: dict[Key, RunningAttempt] = {}
         self._stopping: dict[Key, RunningAttempt] = {}  # asked to stop, but still running
-        self._outcomes = OutcomeReporter(outbox)
+        self._outcomes = OutcomeReporter(reports)
         self._variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[RunningAttempt] = deque()
         # the next shared task, which is already scheduled
-        self._next_task: asyncio.Task[None] | None = None
+        self._standby_task: asyncio.Task[None] | None = None
         self._changed: asyncio.Event | None = None
         # `resolve_references` resolves the references in a payload. `store_large_output` stores a
         # large output and returns its reference.
@@ -84,36 +84,36 @@ class JobTasks(JobPort):
         """Runs queued attempts one after another in this asyncio task, which is cheaper than one
         task for each attempt.
 
-        While more attempts are queued, `_next_task` is scheduled. It takes over if an attempt
+        While more attempts are queued, `_standby_task` is scheduled. It takes over if an attempt
         suspends. This task also ends after its time slice, and when an attempt has changed the task
         or a context variable."""
-        self._next_task = None
+        self._standby_task = None
         task, queue = cast(SharedTask, asyncio.current_task(self._loop)), self._queue
-        # A task from a user's task factory cannot report `is_tied`, so it runs only one job.
+        # A task from a user's task factory cannot report `has_job_state`, so it runs only one job.
         slice_end = -math.inf
         if isinstance(task, SharedTask):
-            slice_end, task.is_tied = self._loop.time() + SLICE_SECONDS, False
+            slice_end, task.has_job_state = self._loop.time() + SLICE_SECONDS, False
         time = self._loop.time
         while queue:
             run = queue.popleft()
             executor = run.definition.executor
-            if executor.waits:
+            if executor.needs_own_task:
                 self._run_in_own_task(run)
                 continue
-            if queue and self._next_task is None:
-                self._next_task = self._create_shared_task()
-            next_task, run.task = self._next_task, task
+            if queue and self._standby_task is None:
+                self._standby_task = self._create_shared_task()
+            standby_task, run.task = self._standby_task, task
             CURRENT.set(get_context := run.context)
-            before = variables.copy()
+            variables_before = variables.copy()
             await self._run_attempt(run, get_context)
-            if next_task is None:
+            if standby_task is None:
                 return  # No other attempt was queued. Later attempts get a new task.
-            if next_task is not self._next_task:
+            if standby_task is not self._standby_task:
                 # The standby task has started, so this attempt must have suspended.
-                executor.waits = True
+                executor.needs_own_task = True
                 return
             try:  # Ends the task if the job has changed it.
-                if time() > slice_end or task.is_tied or variables != before:
+                if time() > slice_end or task.has_job_state or variables != variables_before:
                     return
             except Exception:  # The job has set values that cannot be compared.
                 return
@@ -152,13 +152,15 @@ class JobTasks(JobPort):
             error = caught
         if forked_child_exit.is_child:
             forked_child_exit.end_child(error)
-        error = error if run.created_context is None else await self.finish(run, error)
+        error = (
+            error if run.created_context is None else await self.finish_pending_steps(run, error)
+        )
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.in_flight:
             await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.
         if error is None and run.stop_reason is None:
             log = None if run.created_context is None else run.log_text()
-            self._reports.completed(run.key, output, log, frees_slot=self.accepting)
+            self._reports.add_success(run.key, output, log, frees_slot=self.accepting)
         else:
             self._end_with_error(run, output, error)
         if begun_at:
@@ -179,7 +181,7 @@ class JobTasks(JobPort):
     ) -> None:
         """Reports an attempt that has failed or was stopped, and frees its slot."""
         if not run.is_reported:
-            self._outcomes.settle(run, output, error)
+            self._outcomes.report_outcome(run, output, error)
         if run.stop_reason is not None:
             del self._stopping[run.key]
             self._reports.ended(run.key)
@@ -212,25 +214,24 @@ class SharedTask(asyncio.Task[None]):
     """An asyncio task that several jobs share in turn, until one of them ties state to it.
 
     Libraries keep state by task, such as database sessions with `scopefunc=asyncio.current_task`,
-    and that state must not leak to the next job. So the task sets `is_tied` when it is changed or
-    used as a key. Its coroutine clears the flag at the start, because asyncio itself has hashed the
-    task by then.
-    """
+    and that state must not leak to the next job. So the task sets `has_job_state` when it is
+    changed or used as a key. Its coroutine clears the flag at the start, because asyncio itself has
+    hashed the task by then."""
 
-    __slots__ = ("is_tied",)
+    __slots__ = ("has_job_state",)
 
     def __hash__(self) -> int:
-        self.is_tied = True
+        self.has_job_state = True
         return id(self)
 
     def cancel(self, msg: Any | None = None) -> bool:
-        self.is_tied = True
+        self.has_job_state = True
         return super().cancel(msg)
 
     def set_name(self, value: object) -> None:
-        self.is_tied = True
+        self.has_job_state = True
         super().set_name(value)
 
     def add_done_callback(self, *args: Any, **options: Any) -> None:
-        self.is_tied = True
+        self.has_job_state = True
         super().add_done_callback(*args, **options)

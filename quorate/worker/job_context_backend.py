@@ -30,21 +30,21 @@ logger = logging.getLogger("quorate.worker")
 
 class JobPort:
     """The worker's implementation of a Context's `Port`. It lives on the event loop, and calls
-    `lend` when waiting jobs free or reclaim slots."""
+    `release_slots` when waiting jobs free or reclaim slots."""
 
     _executors: Mapping[str, Executor]
     _renewal_tasks: set[asyncio.Task[None]]
     steps: StepLink | None = None
 
-    def __init__(self, outbox: ReportQueue, lend: Callable[[int], None]) -> None:
+    def __init__(self, reports: ReportQueue, release_slots: Callable[[int], None]) -> None:
         self.worker_id = self.trace_seed = ""
         self.trace_below = 0
         self.shutdown_requested = False
         self.costs: CostReporter | None = None
-        self._reports = outbox
+        self._reports = reports
         self.event_loop = self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
-        self._lend = lend
+        self._release_slots = release_slots
         self._waiting: dict[Key, int] = {}  # the number of open waits of each waiting job
         self._waits_since: dict[Key, float] = {}
 
@@ -117,7 +117,7 @@ class JobPort:
                 before,
             )
         if change := min(after, WAITING_MAX) - min(before, WAITING_MAX):
-            self._lend(change)
+            self._release_slots(change)
 
     def _on_loop(self, call: Callable[[], None]) -> None:
         if threading.get_ident() == self._thread_id:
@@ -149,7 +149,7 @@ class JobPort:
         run = self.running.get(context.key)
         return None if run is None or isinstance(context, SyncContext) else run.task
 
-    async def finish(
+    async def finish_pending_steps(
         self, run: RunningAttempt, error: BaseException | None
     ) -> BaseException | None:
         """Waits for the steps that the function has left running. Returns the attempt's error."""
@@ -194,9 +194,9 @@ class JobPort:
             code, detail = answer.code, answer.detail
         except QuorateError as error:
             code, detail = error.code, text_of(error)
-        self._reports.settle(context.key)
+        self._reports.release_acknowledged(context.key)
         if code not in ("", *LOST):
-            self._reports.failed(context.key, code, detail, False, context.log_text())
+            self._reports.add_failure(context.key, code, detail, False, context.log_text())
 
     def leave(self, context: Context, tasks: Iterable[asyncio.Task[Any]]) -> None:
         """Stops a function that the cluster has suspended, and cancels its tasks."""

@@ -48,7 +48,7 @@ class LinkParts:
     nodes: list[str]
     identity: Identity
     runner: Runner
-    outbox: ReportQueue
+    reports: ReportQueue
     on_drain: Callable[[], None]  # the cluster wants this worker to finish and leave
     on_registered: Callable[[], None]
     watchdog: Watchdog

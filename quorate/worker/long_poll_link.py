@@ -29,7 +29,7 @@ from ..errors import (
     WorkerRefused,
 )
 from ..wire.frames.from_node import Assignment
-from ..wire.parsing.flags_encoded_as_whitespace import given
+from ..wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
 from ..wire.parsing.trace_context_in_payload import with_origin
 from ..wire.schedule_logical_time import LogicalTime
 from ..wire.workers import (
@@ -81,7 +81,7 @@ Report = Ending | CheckpointRequest | ProgressRequest | LogRequest
 def _assignment(job: AssignmentAnswer) -> Assignment:
     """Converts a polled job to the form in which the stream delivers it."""
     payload = bytes(job.payload)
-    payload = given(payload) if job.has_payload else payload
+    payload = mark_explicit_null(payload) if job.has_payload else payload
     return Assignment(
         job_id=int(job.job_id),
         attempt=job.attempt,
@@ -110,7 +110,7 @@ class PollLink:
             credentials=parts.credentials,
         )
         self._chunk_poster = ChunkPoster(
-            parts.outbox.stream_chunks, parts.outbox.mask.json, self._put_chunks
+            parts.reports.stream_chunks, parts.reports.mask.json, self._put_chunks
         )
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
@@ -125,7 +125,7 @@ class PollLink:
     async def run(self) -> None:
         """Registers the worker, and then polls, sends heartbeats and reports until `leave`."""
         await self._register()
-        self._parts.outbox.restart((), 0)
+        self._parts.reports.restart((), 0)
         loop = asyncio.get_running_loop()
         self._loops = [
             loop.create_task(self._repeat_forever(step))
@@ -258,9 +258,9 @@ class PollLink:
             async with asyncio.timeout(self._ttl_seconds / 3):
                 await self._beats_early.wait()
         self._beats_early.clear()
-        runner, outbox = self._parts.runner, self._parts.outbox
-        held = dict.fromkeys([*runner.running, *outbox.held])
-        over = outbox.overrunning if self._reports_overruns else ()
+        runner, reports = self._parts.runner, self._parts.reports
+        held = dict.fromkeys([*runner.running, *reports.held])
+        over = reports.overrunning if self._reports_overruns else ()
         body = HeartbeatRequest(
             running=[HeldAttempt(str(job_id), attempt) for job_id, attempt in held],
             over=[HeldAttempt(str(job_id), attempt) for job_id, attempt in over],
@@ -289,24 +289,24 @@ class PollLink:
             [(int(item.job_id), item.attempt) for item in beat.stop],
             [(int(item.job_id), item.attempt) for item in beat.may_finish],
         )
-        outbox.steps.hold.confirmed(asked_at, self._ttl_seconds)
+        reports.steps.hold.confirmed(asked_at, self._ttl_seconds)
         wake(runner.running, [(int(item.job_id), item.attempt) for item in beat.woken])
         if beat.tell_again:
-            outbox.stream_chunks.resend()
-            runner.report_again()
+            reports.stream_chunks.resend()
+            runner.resend_reports()
         if beat.drain:
             self._parts.on_drain()
 
     async def _report(self) -> None:
-        outbox = self._parts.outbox
-        await outbox.wake.wait()
-        if outbox.take_overruns():
+        reports = self._parts.reports
+        await reports.wake.wait()
+        if reports.take_overruns():
             self._beats_early.set()
         self._chunk_poster.begin()
-        results, progress, lines = outbox.take()
+        results, progress, lines = reports.take()
         live_reports = [
             self._report_live(job_id, CheckpointRequest(msgspec.Raw(state), attempt=attempt))
-            for job_id, attempt, state in outbox.checkpoints.take(outbox.held)
+            for job_id, attempt, state in reports.checkpoints.take(reports.held)
         ]
         await asyncio.gather(*live_reports)  # before the results, which may be of the same attempts
         for result in results:
@@ -362,11 +362,11 @@ class PollLink:
                     # Without any result the job would run again and again.
                     report = _refused(original, error)
                     continue
-            self._parts.outbox.settle(result.key)
+            self._parts.reports.release_acknowledged(result.key)
             return
 
     def _measured(self, report: Ending, key: Key) -> Ending:
-        used = self._parts.outbox.measures.of(key)
+        used = self._parts.reports.measures.of(key)
         if used is None:
             return report
         cpu_us, memory_bytes, slotless_ms, took_ms = used

@@ -108,7 +108,7 @@ class ReportQueue:
 
     # -- filling -------------------------------------------------------------------------------
 
-    def completed(
+    def add_success(
         self, key: Key, output: bytes | None, log: str | None, *, frees_slot: bool = False
     ) -> None:
         """Queues a success, and wakes the link that sends it, usually `StreamLink._write`."""
@@ -134,7 +134,7 @@ class ReportQueue:
         if output is not None:
             self._text_bytes += len(output)
 
-    def failed(
+    def add_failure(
         self,
         key: Key,
         error_type: str,
@@ -207,7 +207,7 @@ class ReportQueue:
         self._log.append((key[0], key[1], text))
         self._arm_reports()
 
-    def log_again(self, texts: Mapping[Key, str]) -> None:
+    def resend_logs(self, texts: Mapping[Key, str]) -> None:
         """Queues the whole logs of these attempts, for a node that has not received them."""
         later = [item for item in self._log if _key_of(item) not in texts]
         self._log = [(*key, safe(self.mask(text)), True) for key, text in texts.items()] + later
@@ -221,7 +221,7 @@ class ReportQueue:
 
     # -- emptying: the stream ------------------------------------------------------------------
 
-    def frames(self) -> list[bytes]:
+    def take_frames(self) -> list[bytes]:
         """Empties the queue into encoded frames. The leader receives results in
         `WorkerConnection._on_results`, and this queue holds them until `ack`."""
         self.wake.clear()
@@ -359,7 +359,7 @@ class ReportQueue:
 
     def take(self) -> tuple[list[Result], dict[Key, Progress], dict[Key, dict[str, Any]]]:
         """Takes the queued results, progress and log lines for polling. A result is held until
-        `settle`."""
+        `release_acknowledged`."""
         self.wake.clear()
         self._join_plain(if_alone=True)
         taken = [Result(kind, item) for kind, items in self._queued.items() for item in items]
@@ -379,7 +379,7 @@ class ReportQueue:
             self._report_timer = None
         return taken, progress, lines
 
-    def settle(self, key: Key) -> None:
+    def release_acknowledged(self, key: Key) -> None:
         """Releases a result for which the cluster has answered."""
         self.held.discard(key)
         self.checkpoints.forget((key,))

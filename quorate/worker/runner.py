@@ -55,12 +55,12 @@ WORKER_SOURCE_PATHS = (
 class Runner(JobTasks):
     """Manages the slots of one worker. It is the `Port` of every Context that it creates."""
 
-    def __init__(self, executors: Mapping[str, Executor], outbox: ReportQueue, slots: int) -> None:
-        super().__init__(outbox, self.lend)
+    def __init__(self, executors: Mapping[str, Executor], reports: ReportQueue, slots: int) -> None:
+        super().__init__(reports, self.release_slots)
         self.slots = slots
         self._renewal_tasks = set()
-        outbox.stream_chunks.is_running = lambda key: key in self.running
-        self._lent_slots = 0
+        reports.stream_chunks.is_running = lambda key: key in self.running
+        self._released_slots = 0
         self._next_stop_at = math.inf  # No timeout expires before this time.
         self._executors = executors
         self._sweep_due = 0.0
@@ -106,11 +106,11 @@ class Runner(JobTasks):
     @property
     def free_slots(self) -> int:
         """The number of free slots. It is negative if waiting jobs have resumed in reused slots."""
-        return self.slots - self.running_count + self._lent_slots if self.accepting else 0
+        return self.slots - self.running_count + self._released_slots if self.accepting else 0
 
-    def lend(self, count: int) -> None:
+    def release_slots(self, count: int) -> None:
         """Frees `count` slots of running jobs that are waiting. A negative count reclaims slots."""
-        self._lent_slots += count
+        self._released_slots += count
         if self.accepting:
             self._reports.credit(count)
         if count > 0 and self._changed is not None:
@@ -129,13 +129,13 @@ class Runner(JobTasks):
                 job.has_steps,
                 job.logical,
             )
-        self._schedule()
+        self._start_task_and_timer()
 
     def start_homogeneous(self, jobs: HomogeneousJobs) -> None:
         """Starts a homogeneous batch: jobs with the same task and options."""
         keys = zip(jobs.job_ids, jobs.attempts, strict=True)
         self._enqueue(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
-        self._schedule()
+        self._start_task_and_timer()
 
     def _enqueue(
         self,
@@ -172,22 +172,22 @@ class Runner(JobTasks):
             has_references,
             logical,
         )
-        running, held = self._running, self._reports.held
-        launch = self._run_in_own_task if executor.waits else self._queue.append
-        for key, payload, failed in zip(keys, payloads, failures):  # noqa: B905
-            if key in running or key in held:
+        running, unacknowledged = self._running, self._reports.held
+        launch = self._run_in_own_task if executor.needs_own_task else self._queue.append
+        for key, payload, failure_count in zip(keys, payloads, failures):  # noqa: B905
+            if key in running or key in unacknowledged:
                 self._reports.credit(1)
                 continue
             run = RunningAttempt(
-                key, definition, payload or b"", failed, stop_at, checkpoint, has_steps
+                key, definition, payload or b"", failure_count, stop_at, checkpoint, has_steps
             )
             running[key] = run
             launch(run)
 
-    def _schedule(self) -> None:
+    def _start_task_and_timer(self) -> None:
         """Starts the asyncio task that runs queued attempts, and the timer that checks timeouts."""
-        if self._queue and self._next_task is None:
-            self._next_task = self._create_shared_task()
+        if self._queue and self._standby_task is None:
+            self._standby_task = self._create_shared_task()
         if self._sweeper is None and self._running:
             self._sweep_due = self._loop.time() + SWEEP_SECONDS
             self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
@@ -269,7 +269,7 @@ class Runner(JobTasks):
             run.is_reported = True
             self._outcomes.hand_back(run)
         else:
-            self._outcomes.settle(run, None, asyncio.CancelledError())
+            self._outcomes.report_outcome(run, None, asyncio.CancelledError())
 
     def abandon_all(self) -> None:
         """Abandons all attempts that have not stopped, because the process is about to exit."""
@@ -367,7 +367,7 @@ class Runner(JobTasks):
             self._sweeper.cancel()
         if self._alarm is not None:  # Its timer would survive even an `exec`.
             self._alarm.close()
-        tasks = [*filter(None, [self._next_task])]
+        tasks = [*filter(None, [self._standby_task])]
         for run in running:
             run.is_reported = True  # It has not failed, and runs again elsewhere.
             tasks += [run.task] if run.task is not None else []
@@ -386,7 +386,7 @@ class Runner(JobTasks):
             self._changed = asyncio.Event()
         await self._changed.wait()
 
-    def report_again(self) -> None:
+    def resend_reports(self) -> None:
         """Queues the progress and logs of all running jobs again, for a new leader."""
         texts: dict[Key, str] = {}
         for key, run in self.running.items():
@@ -396,7 +396,7 @@ class Runner(JobTasks):
                 self._reports.progress(key, *run.created_context.told_progress)
             if text := run.created_context.log_text():
                 texts[key] = text
-        self._reports.log_again(texts)
+        self._reports.resend_logs(texts)
 
 
 class LoopAlarm:

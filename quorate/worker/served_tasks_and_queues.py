@@ -56,7 +56,9 @@ def application_of(value: object) -> Scheduler | None:
     return scheduler_of(value)
 
 
-def left_out(without: Sequence[str], containers: ContainerRules, engines: Engines) -> Sequence[str]:
+def excluded_builtins(
+    without: Sequence[str], containers: ContainerRules, engines: Engines
+) -> Sequence[str]:
     """Returns the built-in tasks that a worker does not run. Raises ValueError for an unknown
     name."""
     known = {*BUILT_IN, *extend.added_executors(), *(task.name for task in added_tasks())}

@@ -65,9 +65,9 @@ class StepStore(Store):
     def is_held(self, asked_at: float | None = None) -> bool:
         hold = self._link.outbox.hold
         if asked_at is None:
-            return hold.is_sure(self._held_at)
+            return hold.is_certainly_held(self._held_at)
         self._held_at = asked_at
-        return hold.is_sure(asked_at) or asked_at >= hold.since()
+        return hold.is_certainly_held(asked_at) or asked_at >= hold.since()
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         if not (after or news) and (found := await self._link.outbox.begin(self.key)) is not None:
@@ -106,13 +106,13 @@ class StepLink:
         self,
         nodes: list[str],
         credentials: Credentials,
-        outbox: StepOutbox | None = None,
+        reports: StepOutbox | None = None,
         keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None,
     ) -> None:
-        """Creates the link. The mask of `outbox` hides secrets in step errors and in values that
+        """Creates the link. The mask of `reports` hides secrets in step errors and in values that
         people can see. Other step results are not masked. `keep` stores large outputs."""
         self.keep = keep
-        self.outbox = StepOutbox(asyncio.Event()) if outbox is None else outbox
+        self.outbox = StepOutbox(asyncio.Event()) if reports is None else reports
         self.outbox.link = self
         self._transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
         self._ready: dict[StepStore, None] = {}  # stores with unsent moves

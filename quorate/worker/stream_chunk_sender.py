@@ -77,7 +77,7 @@ class ChunkOutbox:
             buffer.is_over = True
             self._due[key] = None
             del self._open[key]
-            self._ended[key] = buffer.kept_bytes
+            self._ended[key] = buffer.retained_bytes
             asyncio.get_running_loop().call_later(KEPT_SECONDS, self._forget, key)
         while sum(self._ended.values()) > KEPT_BYTES_MAX:
             self._forget(next(iter(self._ended)))

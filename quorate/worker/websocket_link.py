@@ -59,10 +59,10 @@ class StreamLink:
         self._drain_sent = False
         self._leaving = False
         self._bye_sent = False
-        self._left = asyncio.Event()  # set when `run` has finished
+        self._finished = asyncio.Event()  # set when `run` has finished
         self._registered = False
-        self._shown_key: str | None = None
-        self._shown_labels: dict[str, str] = {}
+        self._registered_key: str | None = None
+        self._registered_labels: dict[str, str] = {}
         self._outage_log = OutageLog()
         self._closing: set[asyncio.Task[bool]] = set()
 
@@ -94,33 +94,33 @@ class StreamLink:
                 pause = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
                 await asyncio.sleep(random.uniform(pause / 4, pause))
             await asyncio.gather(*self._closing, return_exceptions=True)
-        self._left.set()
+        self._finished.set()
 
     def stop_taking(self) -> None:
         """Tells the leader to send no more jobs."""
         self._draining = True
-        self._parts.outbox.wake.set()
+        self._parts.reports.wake.set()
 
     async def leave(self) -> None:
         """Deregisters the worker, and waits up to LEAVE_SECONDS for that."""
         self._leaving = True
-        self._parts.outbox.wake.set()
+        self._parts.reports.wake.set()
         try:
             async with asyncio.timeout(LEAVE_SECONDS):
-                await self._left.wait()
+                await self._finished.wait()
         except TimeoutError:
             logger.warning("the worker stopped before the cluster confirmed its deregistration")
 
     # -- one connection ------------------------------------------------------------------------
 
     async def _serve(self, route: Route) -> None:
-        self._shown_key = self._parts.credentials.key()
+        self._registered_key = self._parts.credentials.key()
         socket = await self._connect(route)
         try:
             await self._register(socket, route.url)
             await self._exchange_frames(socket, route)
         finally:
-            self._parts.outbox.steps.close()
+            self._parts.reports.steps.close()
             self._close(socket)
 
     async def _connect(self, route: Route) -> aiohttp.ClientWebSocketResponse:
@@ -165,17 +165,17 @@ class StreamLink:
 
     async def _register(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
         parts, identity = self._parts, self._parts.identity
-        held = list(parts.runner.running) + list(parts.outbox.held)
-        self._shown_labels = labels_now(identity.labels)
+        held = list(parts.runner.running) + list(parts.reports.held)
+        self._registered_labels = labels_now(identity.labels)
         offer = from_worker.Offer(
             slots=identity.slots, name=identity.name, queues=identity.queues, tasks=identity.tasks,
-            labels=self._shown_labels, worker_id=identity.worker_id,
+            labels=self._registered_labels, worker_id=identity.worker_id,
             running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=CAPABILITIES,
         )  # fmt: skip
         asked_at = asyncio.get_running_loop().time()
         await socket.send_bytes(frames.encode(from_worker.Register(offer)))
         async with asyncio.timeout(REGISTER_SECONDS):
-            answer = await self._next(socket)
+            answer = await self._receive_frame(socket)
         if not isinstance(answer, from_node.Registered):
             raise LinkLost(
                 f"{url} answered the worker's registration with an unexpected frame "
@@ -193,16 +193,16 @@ class StreamLink:
             parts.credentials.key(),
         )
         parts.runner.drop(answer.stale)
-        parts.outbox.steps.hold.confirmed(asked_at, self._ttl_seconds)
-        parts.outbox.columns = frames.COLUMNS in answer.speaks
-        parts.outbox.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
-        parts.outbox.measures.is_taken = frames.MEASURES in answer.speaks
+        parts.reports.steps.hold.confirmed(asked_at, self._ttl_seconds)
+        parts.reports.columns = frames.COLUMNS in answer.speaks
+        parts.reports.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
+        parts.reports.measures.is_taken = frames.MEASURES in answer.speaks
         self._takes_usage = frames.USAGE in answer.speaks
-        parts.outbox.stream_chunks.is_taken = frames.PIECES in answer.speaks
-        parts.outbox.steps.is_taken = frames.STEPS in answer.speaks
-        parts.outbox.restart(answer.stale, parts.runner.free_slots)
+        parts.reports.stream_chunks.is_taken = frames.PIECES in answer.speaks
+        parts.reports.steps.is_taken = frames.STEPS in answer.speaks
+        parts.reports.restart(answer.stale, parts.runner.free_slots)
         if frames.WHOLE_LOGS in answer.speaks:
-            parts.runner.report_again()
+            parts.runner.resend_reports()
         wake(parts.runner.running, parts.runner.running)  # Wake-ups may have been missed.
         self._outage_log.end_outage()
         logger.info(
@@ -227,7 +227,9 @@ class StreamLink:
         for part in done:
             part.result()
 
-    async def _next(self, socket: aiohttp.ClientWebSocketResponse) -> from_node.Incoming | None:
+    async def _receive_frame(
+        self, socket: aiohttp.ClientWebSocketResponse
+    ) -> from_node.Incoming | None:
         """Reads the next frame, or None for an unknown type. Raises LinkLost if the node is
         gone."""
         message = await socket.receive()
@@ -236,7 +238,7 @@ class StreamLink:
                 f"the node closed the worker's stream (WebSocket close code {socket.close_code})"
             )
         self._received_at = asyncio.get_running_loop().time()
-        self._parts.outbox.steps.hold.note_frame(self._received_at)
+        self._parts.reports.steps.hold.note_frame(self._received_at)
         try:
             frame = decode(message.data)
         except msgspec.MsgspecError as error:
@@ -260,17 +262,17 @@ class StreamLink:
         raise WorkerRefused(frame.message or frame.code, code=frame.code)
 
     async def _read(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
-        runner, outbox = self._parts.runner, self._parts.outbox
+        runner, reports = self._parts.runner, self._parts.reports
         while True:
-            frame = await self._next(socket)
+            frame = await self._receive_frame(socket)
             if isinstance(frame, from_node.HomogeneousJobs):
                 runner.start_homogeneous(frame)
             elif isinstance(frame, from_node.Jobs):
                 runner.start(frame.jobs)
             elif isinstance(frame, from_node.Ack):
-                outbox.ack(frame.seq)
+                reports.ack(frame.seq)
             elif isinstance(frame, from_node.Saved | from_node.Begun):
-                outbox.steps.take(frame)
+                reports.steps.take(frame)
             elif isinstance(frame, from_node.Cancel):
                 runner.cancel(frame.keys)
             elif isinstance(frame, from_node.Stop):
@@ -286,10 +288,10 @@ class StreamLink:
 
     async def _write(self, socket: aiohttp.ClientWebSocketResponse) -> None:
         """Sends the queued frames in rounds. Results accumulate while a round is being sent."""
-        loop, outbox = asyncio.get_running_loop(), self._parts.outbox
+        loop, reports = asyncio.get_running_loop(), self._parts.reports
         while True:
-            await outbox.wake.wait()
-            for frame in outbox.frames():
+            await reports.wake.wait()
+            for frame in reports.take_frames():
                 await socket.send_bytes(frame)
                 # Only what was really sent may postpone a heartbeat: a round can be empty.
                 self._sent_at = loop.time()
@@ -316,9 +318,12 @@ class StreamLink:
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._ttl_seconds / 4)
-            if self._parts.credentials.key() != self._shown_key:
+            if self._parts.credentials.key() != self._registered_key:
                 raise LinkLost("the worker has a new API key: connecting again to present it")
-            if not self._leaving and labels_now(self._parts.identity.labels) != self._shown_labels:
+            if (
+                not self._leaving
+                and labels_now(self._parts.identity.labels) != self._registered_labels
+            ):
                 raise LinkLost(
                     "the worker's price has changed at this hour: connecting again to report it"
                 )
@@ -334,10 +339,10 @@ class StreamLink:
                     )
             if self._takes_usage and self._parts.usage and (usage := self._parts.usage.read()):
                 self._usage = usage
-                self._parts.outbox.wake.set()
+                self._parts.reports.wake.set()
             if loop.time() - self._sent_at >= self._ttl_seconds / 4:
                 self._heartbeat_due = True
-                self._parts.outbox.wake.set()
+                self._parts.reports.wake.set()
 
     async def _check_leader(self, url: str) -> None:
         """Asks other nodes who leads when this node is silent although a response is due.
@@ -345,12 +350,12 @@ class StreamLink:
         A host that has vanished closes no connection, and waiting for the TTL would delay jobs. The
         link is dropped only if another node names a different leader.
         """
-        loop, outbox = asyncio.get_running_loop(), self._parts.outbox
+        loop, reports = asyncio.get_running_loop(), self._parts.reports
         pause_s, owed, contact_at = DOUBT_SECONDS, False, 0.0
         while True:
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
-            is_silent = owed and outbox.has_unacknowledged and contact_at == self._received_at
-            owed, contact_at = outbox.has_unacknowledged, self._received_at
+            is_silent = owed and reports.has_unacknowledged and contact_at == self._received_at
+            owed, contact_at = reports.has_unacknowledged, self._received_at
             # A node sends a frame at least every third of the TTL.
             is_silent |= loop.time() - contact_at > self._ttl_seconds / 3 + DOUBT_SECONDS
             if not is_silent:
@@ -464,7 +469,7 @@ class LeaderFinder:
         try:
             view = await self._view(node, seconds)
         except (aiohttp.ClientError, TimeoutError, OSError, ValueError):
-            self.addresses.left(node, time.monotonic(), is_silent=True)
+            self.addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
         self.addresses.answered(node)
         leader = view.get("leader")

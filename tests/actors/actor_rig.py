@@ -16,7 +16,7 @@ from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import ENTRIES_IN_FLIGHT_MAX, IN_FLIGHT_WAIT_S, Proposer
 from cluster.actors.proposals.result_waiters import Waiters
-from cluster.actors.proposals.submission_merging import Submissions
+from cluster.actors.proposals.submission_merging import SubmissionBatcher
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.workers.failure_detector import Detector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
@@ -107,7 +107,7 @@ class Rig:
         self.immediate = ImmediateDispatch(
             self.raft, self.proposer, self.registry, self.ready, self.dispatcher
         )
-        self.submissions = Submissions(self.proposer, self.immediate)
+        self.submissions = SubmissionBatcher(self.proposer, self.immediate)
         self.detector = Detector(self.raft, self.proposer, self.registry, self.clock, TTL_MS)
         self.given_up: list[str] = []
         self.duties = Supervisor([], self.given_up.append)

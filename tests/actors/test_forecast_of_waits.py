@@ -38,7 +38,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
@@ -247,7 +247,7 @@ def test_runs_that_never_completed_do_not_tell_how_long_one_takes(nights: Nights
 
 def test_who_sees_only_the_queue_of_the_run_is_told_its_end(nights: Nights) -> None:
     nights.ran(keyed)
-    run = nights.told(viewer=Viewer(SomeQueues(frozenset(["night"]), ())))
+    run = nights.told(viewer=Viewer(QueueSet(frozenset(["night"]), ())))
     assert run.in_time
 
 

@@ -63,7 +63,7 @@ class Slots:
         jobs = [Assignment(next(self._ids), 1, name, "default", PAYLOAD) for _ in range(GROUP)]
         self._runner.start(jobs)
         await self._runner.wait_idle()
-        (frame,) = self._outbox.frames()
+        (frame,) = self._outbox.take_frames()
         kind, seq, job_ids, *_ = msgspec.msgpack.decode(frame)
         assert (kind, len(job_ids)) == ("completed", GROUP)
         self._outbox.ack(seq)

@@ -77,7 +77,7 @@ def test_the_newest_goes_first(is_mutant: bool, order: list[int]) -> None:
         job = state.mutable_job(job_id)
         assert job is not None
         lane.add(job)
-    assert [job.id for job in lane.take(job.kind.spec.priority, None, 9)] == order
+    assert [job.id for job in lane.take(job.spec_row.spec.priority, None, 9)] == order
 
 
 @pytest.mark.parametrize(("is_mutant", "credit"), [(False, 5), (True, 11)])

@@ -264,7 +264,7 @@ async def _end_all_work(site: Site, tenant: str) -> None:
     for worker in (await admin.must("GET", "/v1/workers?limit=500"))["items"]:
         await admin.must("DELETE", f"/v1/workers/{worker['id']}")
     jobs = site.node.raft.state.tables.jobs
-    while ids := [str(i) for i in [*jobs] if jobs[i].kind.spec.queue.startswith(prefix)]:
+    while ids := [str(i) for i in [*jobs] if jobs[i].spec_row.spec.queue.startswith(prefix)]:
         await admin.must("POST", "/v1/jobs/cancel", {"ids": ids})  # then the follow-up jobs
     await until(lambda: not jobs)  # messages to its channels are delivered
 

@@ -122,7 +122,7 @@ class NetNode(Consensus):
         run_virtual(self.start())
         assert self._core is not None and self._core.events.installer is not None
         self.core, self.journal, self.end = self._core, self._core.journal, host.end
-        self._core.events.installer.run_aside = lambda job: job()
+        self._core.events.installer.run_in_background = lambda job: job()
 
     def _ignore(self, *arguments: Any) -> None: ...
 

@@ -370,7 +370,7 @@ def test_another_entry_in_its_place_refuses_a_proposal_for_sure(make: MakeWorld)
     proposal = proposals.next_queued()
     proposals.entered(proposal, 5, 1)
     proposals.applied(5, 2, None)
-    proposals.call_back()
+    proposals.run_callbacks()
     assert ended == [ProposalOutcome.REFUSED]
 
 

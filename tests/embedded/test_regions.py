@@ -377,7 +377,7 @@ async def test_lost_handles_times_that_have_passed_and_names_workflows(site: Sit
 
     foundings = site.nodes[-1].raft.consensus.members().layout.foundings
     losses, _ = find_losses([data], foundings, TenantKeys(None, None))
-    losses.settle(
+    losses.refresh(
         with_finished=False, now_ms=int(datetime(2090, 1, 1, tzinfo=UTC).timestamp() * 1000)
     )
     assert [job.action for job in losses.jobs.values()] == ["lost_workflow", "exported", "expired"]

@@ -15,7 +15,7 @@ from cluster.history import pruning_and_merging as upkeep
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import Store
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 
 DAY_MS = 86_400_000
 BAND = 1 << BAND_BITS
@@ -212,8 +212,8 @@ async def test_paging_visits_every_row_once(history: History) -> None:
         ({"tag": "e"}, []),
         ({"queue": "mail", "status": "failed"}, [9]),
         ({"queue": "mail", "name": "resize"}, []),
-        ({"queues": SomeQueues(frozenset(("mail", "other")))}, [9, 3]),
-        ({"queues": SomeQueues(beginnings=("def",)), "status": "failed"}, [4]),
+        ({"queues": QueueSet(frozenset(("mail", "other")))}, [9, 3]),
+        ({"queues": QueueSet(beginnings=("def",)), "status": "failed"}, [4]),
     ],
 )
 @pytest.mark.parametrize("written", [True, False])

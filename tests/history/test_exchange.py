@@ -330,8 +330,8 @@ async def test_what_is_too_old_to_be_kept_is_not_fetched(nodes: Nodes) -> None:
     target = nodes.history("target", retention_ms=DAY_MS)
     nodes.clock.advance(DAY_MS + 1_200 - 1_000_000)  # entries up to 199 are a day old
     await skipped_to(target, ENTRIES + 1, until_ms=1_000 + ENTRIES + 1)
-    assert target.kept_since_ms() == 1_200
-    await fetch(source, target, since_ms=target.kept_since_ms())
+    assert target.retention_cutoff_ms() == 1_200
+    await fetch(source, target, since_ms=target.retention_cutoff_ms())
     kept = [row for rows in entries.values() for row in rows if row.finished_ms >= 1_200]
     assert 0 < target.stats()["rows_fetched"] <= len(kept)
     assert {row.job_id for row in await target.list(limit=9_999)} == {row.job_id for row in kept}
@@ -341,7 +341,7 @@ async def test_a_gap_that_is_too_old_is_forgotten(nodes: Nodes) -> None:
     target = nodes.history("target", retention_ms=DAY_MS)
     await skipped_to(target, 50, until_ms=2_000)
     nodes.clock.advance(DAY_MS)
-    await target.exchange.forget_expired(target.kept_since_ms())
+    await target.exchange.forget_expired(target.retention_cutoff_ms())
     assert target.is_complete
     target = await nodes.reopened("target")
     assert target.is_complete

@@ -20,7 +20,7 @@ from cluster.history.hourly_and_daily_totals import Totals
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine.jobs.description_and_metadata import Notes, Search
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from tests import nightly
 
 NAMES, QUEUES, TAGS, SCHEDULES = (
@@ -40,7 +40,7 @@ QUERIES = [
     if metadata or words
 ]
 QUERIES += [
-    Query(status, queues=SomeQueues(frozenset(names), beginnings))
+    Query(status, queues=QueueSet(frozenset(names), beginnings))
     for status, names, beginnings in product(
         (None, "failed"), ((), ("mail",)), ((), ("red.",), ("red.mail.",), ("red.m", "d"))
     )

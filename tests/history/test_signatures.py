@@ -13,10 +13,10 @@ from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine.jobs.description_and_metadata import Notes, Search
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 
 CHUNKS = 40
-OF_RED = SomeQueues(beginnings=("red.",))
+OF_RED = QueueSet(beginnings=("red.",))
 
 
 @pytest.fixture

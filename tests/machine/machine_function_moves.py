@@ -99,5 +99,5 @@ def mailbox(state: State, m: Move) -> c.Command:
         return SendMessage(0, group.spec.queue, topic, b"1", True, key, m.c, 5_000, [group])
     job_id = max(pick([job.id for job in running] or [*state.tables.jobs], m.a), 0) % (1 << 53)
     job = state.tables.jobs.get(job_id)
-    queue = "" if job is None else job.kind.spec.queue
+    queue = "" if job is None else job.spec_row.spec.queue
     return SendMessage(job_id, queue, topic, b"1", m.c < 4, key, m.c, 5_000)

@@ -104,7 +104,7 @@ def test_a_dead_row_stays_as_it_died() -> None:
     )  # fmt: skip
     row = effects.jobs_finished[0].job
     assert (row.state, row.payload, row.attempt) == (lifecycle.FAILED, b"{}", 1)
-    assert row.kind.spec == MAIL
+    assert row.spec_row.spec == MAIL
     assert row.extra is not None
     assert row.extra.attempts is not None
     assert [a.outcome for a in row.extra.attempts] == ["failed"]

@@ -29,7 +29,7 @@ MOVES = [n for n, maker in enumerate(KINDS) if maker.__name__ in NAMES]
 
 def belongs(state: State, row: Breaker, job: Job) -> bool:
     if not row.value:
-        return job.kind.spec.name == row.name
+        return job.spec_row.spec.name == row.name
     return Subject("key", row.name, row.value) in dict(state.tables.job_keys.asks(job.id))
 
 

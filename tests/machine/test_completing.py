@@ -37,7 +37,7 @@ COMMANDS: dict[str, c.Command] = {
 
 def likeness(ended: Finished) -> tuple[tuple[str, str], int, int, int]:
     job = ended.job
-    return job.kind.lane, job.state, job.started_ms, ended.finished_ms
+    return job.spec_row.lane, job.state, job.started_ms, ended.finished_ms
 
 
 def book(*commands: c.Command) -> tuple[list[Result], list[FinishedJob], bytes]:

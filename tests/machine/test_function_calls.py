@@ -117,7 +117,9 @@ class Cluster:
 
     def undos(self) -> list[tuple[int, object, object]]:
         """Live ones: what each undoes, and with which output."""
-        jobs = [each for each in self.state.tables.jobs.values() if each.kind.spec.name == "undo"]
+        jobs = [
+            each for each in self.state.tables.jobs.values() if each.spec_row.spec.name == "undo"
+        ]
         told = [msgspec.json.decode(job.payload) for job in jobs]
         return [
             (job.state, each["of"], each["job"]["output"])
@@ -135,7 +137,7 @@ def test_a_call_is_one_job_as_urgent_as_its_caller_and_wakes_it(cluster: Cluster
     assert not cluster.call("b")
     jobs = cluster.state.tables.jobs
     assert [job.id for job in jobs.values()] == [1, 2, 3], "repeated requests add none"
-    assert jobs[2].kind.spec.priority == CALLER.priority
+    assert jobs[2].spec_row.spec.priority == CALLER.priority
     cluster.start(2, 3)
     assert cluster.complete(3).functions_woken == [(1, 1, 1)]
     cluster.tell(AdvanceFunctions(1, [Leave(1, 1, 3, 1, 1 << 40)]))
@@ -167,7 +169,7 @@ def test_a_call_is_undone_where_it_ran_if_nobody_serves_the_default_queue(
     cluster.start(2)
     cluster.complete(2)
     cluster.fail(1)
-    assert [job.kind.spec.queue for job in cluster.state.tables.jobs.values()] == ["pay"]
+    assert [job.spec_row.spec.queue for job in cluster.state.tables.jobs.values()] == ["pay"]
 
 
 def test_calls_are_undone_once_the_attempt_has_ended_the_latest_first(cluster: Cluster) -> None:

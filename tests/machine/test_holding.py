@@ -97,7 +97,7 @@ def test_callbacks_come_when_nothing_runs_any_more() -> None:
     state = tell(state, c.AssignJobs(1, [1]), c.CancelJobs([1]))
     assert not state.tables.jobs
     state = tell(state, ENDS["handed back"])
-    assert [job.kind.spec.name for job in state.tables.jobs.values()] == ["clean"]
+    assert [job.spec_row.spec.name for job in state.tables.jobs.values()] == ["clean"]
 
 
 def flow() -> State:
@@ -112,7 +112,7 @@ def flow() -> State:
 
 
 def names(state: State) -> list[str]:
-    return [job.kind.spec.name for job in state.tables.jobs.values()]
+    return [job.spec_row.spec.name for job in state.tables.jobs.values()]
 
 
 @pytest.mark.parametrize("order", [CancelWorkflow(1), c.CancelJobs([3])])

@@ -64,10 +64,10 @@ def test_every_field_survives_a_death_a_trigger_and_a_snapshot() -> None:
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"{}"])]), c.TriggerSchedule("s"))
     tell(state, c.AssignJobs(1, [1]), c.FailJobs(1, [c.JobFailure(1, 1, "E", "m", 0)]))
     state = snapshot.load([dump(state)])
-    assert state.tables.dead[1].job.kind.spec == SPEC
+    assert state.tables.dead[1].job.spec_row.spec == SPEC
     tell(state, c.RetryJobs([1]))
     state = snapshot.load([dump(state)])
-    assert [state.tables.jobs[job_id].kind.spec for job_id in (1, 2)] == [SPEC, SPEC]
+    assert [state.tables.jobs[job_id].spec_row.spec for job_id in (1, 2)] == [SPEC, SPEC]
 
 
 def test_a_change_leaves_all_other_fields_alone() -> None:
@@ -85,7 +85,7 @@ def test_every_field_survives_the_history_and_a_restore() -> None:
     batch = c.Batch(1, state.now_ms + 1, [c.CompleteJobs(1, [1], [1])])
     _, effects = apply(state, batch)
     (finished,) = effects.jobs_finished
-    assert finished_of(record_of(finished, 9)).job.kind.spec == SPEC
+    assert finished_of(record_of(finished, 9)).job.spec_row.spec == SPEC
     restored = snapshot.load([dump(state)])
     detach(restored)
-    assert restored.tables.jobs[2].kind.spec == SPEC
+    assert restored.tables.jobs[2].spec_row.spec == SPEC

@@ -45,7 +45,7 @@ def _both(monkeypatch: pytest.MonkeyPatch, jobs_min: int, state: State, model: S
             told.append((results, effects))
         assert told[0][0] == told[1][0]
         assert state.digest == model.digest
-        assert not model.tables.jobs.apart.in_slices
+        assert not model.tables.jobs.unordered.in_slices
         return told[0][1], told[1][1]
 
     return tell
@@ -144,13 +144,13 @@ def test_whoever_looks_and_whenever_it_is_as_if_each_had_a_row(
     for step in range(300):
         now_ms = model.now_ms + chance.choice((0, 1, 1, 1, 1, 300))
         taken = _taken(state) if chance.random() < 0.5 else []
-        closed = [*state.tables.jobs.apart.closed.values()]
+        closed = [*state.tables.jobs.unordered.closed.values()]
         effects, expected = tell(encode_batch(c.Batch(1, now_ms, [_command(chance, model)])))
         _check_taken(state, taken, is_looked_at=chance.random() < 0.1)
         began += len(effects.jobs_assigned.lazy_runs)
         ended += len(effects.jobs_finished.lazy_runs)
         in_turn += any(some.ended_first for some in closed)
-        counted = [[(fact.kind.lane, n) for fact, n in each.jobs_assigned.similar_runs()]
+        counted = [[(fact.spec_row.lane, n) for fact, n in each.jobs_assigned.similar_runs()]
                    for each in (effects, expected)]  # fmt: skip
         assert counted[0] == counted[1]
         assert written(effects.jobs_finished) == written(expected.jobs_finished)
@@ -186,7 +186,7 @@ def test_jobs_that_end_in_their_turn_have_no_places_until_somebody_looks() -> No
     worker = c.RegisterWorker(WorkerSpec("host", 900, ("*",), ("mail",)))
     assign = [c.AssignJobs(1, ids[:500]), c.AssignJobs(1, ids[500:])]
     book(state, encode_batch(c.Batch(1, 1_000, [worker, submit, *assign])))
-    apart, row = state.tables.jobs.apart, state.tables.workers[1]
+    apart, row = state.tables.jobs.unordered, state.tables.workers[1]
     for done in (ids[:10], ids[10:600], ids[600:620]):
         results, _ = book(state, encode_batch(c.Batch(1, 1, [_complete(done)])))
         assert results == [NONE_REFUSED]
@@ -209,7 +209,7 @@ def test_what_is_left_of_a_slice_keeps_little_alive_and_gets_rows_when_looked_at
     ids = [*range(1, 401)]
     worker = c.RegisterWorker(WorkerSpec("host", 400, ("*",), ("mail",)))
     book(state, encode_batch(c.Batch(1, 1_000, [worker, submit, c.AssignJobs(1, ids)])))
-    apart = state.tables.jobs.apart
+    apart = state.tables.jobs.unordered
     assert apart.in_slices == 400
     done = [job_id for job_id in ids if job_id % 100]
     book(state, encode_batch(c.Batch(1, 1_001, [c.CompleteJobs(1, done, [1] * len(done))])))
@@ -231,7 +231,7 @@ def test_rows_that_a_leader_showed_are_not_kept_by_the_last_that_runs() -> None:
     book(state, encode_batch(c.Batch(1, 1_000, [worker, submit])))
     taken, ids = _taken(state), [*range(1, 401)]
     book(state, encode_batch(c.Batch(1, 1_001, [c.AssignJobs(1, ids)])))
-    apart = state.tables.jobs.apart
+    apart = state.tables.jobs.unordered
     assert apart.in_slices == 400
     book(state, encode_batch(c.Batch(1, 1_002, [c.CompleteJobs(1, ids[:-1], [1] * 399)])))
     some: Any = apart.by_number[0][400]

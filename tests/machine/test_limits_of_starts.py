@@ -34,7 +34,7 @@ MOVES = [  # what starts jobs and ends them, and few others
 
 
 def subjects_of(state: State, job: Job) -> list[Subject]:
-    spec, keys = job.kind.spec, state.tables.job_keys.of(job.id)
+    spec, keys = job.spec_row.spec, state.tables.job_keys.of(job.id)
     return [Subject("queue", spec.queue), Subject("task", spec.name), *(k.subject for k in keys)]
 
 

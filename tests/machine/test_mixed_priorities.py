@@ -42,7 +42,7 @@ def test_they_are_what_groups_of_one_priority_make(times: tuple[int, ...]) -> No
     for state in (mixed, apart):
         rows = state.tables.jobs.values()
         assert [(row.id, row.payload) for row in rows] == list(enumerate(PAYLOADS, 1))
-        assert bytes(row.kind.spec.priority for row in rows) == PRIORITIES
+        assert bytes(row.spec_row.spec.priority for row in rows) == PRIORITIES
     for queues in (ready, others):
         taken = queues.take(queues.lanes_of(("*",), ("t",)), 9)
         assert [job.id for job in taken] == ([] if times == (2_000,) else [2, 6, 1, 3, 4, 7, 5])

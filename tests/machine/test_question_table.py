@@ -120,7 +120,7 @@ def test_people_are_told_once_whoever_leads(state: State) -> None:
         1,
         [(row.asked_ms + 5_000, row.id)],
     )
-    assert state.tables.jobs[row.message].kind.spec.name == "tell"
+    assert state.tables.jobs[row.message].spec_row.spec.name == "tell"
     tell(state, AnswerQuestion(row.id, b"true", "ann"))
     assert not questions(state).to_notify
 

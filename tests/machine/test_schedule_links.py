@@ -58,7 +58,7 @@ def test_the_end_of_a_run_creates_what_follows_it(end: str) -> None:
     tell(state, c.ReleaseJobs(1, [1], [1]))  # nothing follows a cancelled run that still goes on
     (job,) = state.tables.jobs.values()
     payload = msgspec.json.decode(job.payload)
-    assert (job.kind.spec.name, payload["job"]["id"]) == (follower, "1")
+    assert (job.spec_row.spec.name, payload["job"]["id"]) == (follower, "1")
     assert payload.get("to") == ("ann" if follower == "alert" else None)
     assert len(state.tables.callbacks) == len(state.tables.dead)  # a letter may live again
 
@@ -70,7 +70,7 @@ def test_a_new_definition_and_a_deletion_concern_later_runs() -> None:
     assert [*state.tables.jobs] == [1]
     tell(state, put(*LINKS, replace=True), c.DeleteSchedule("s"), put())
     tell(state, c.TriggerSchedule("s"), c.CancelJobs([3]), c.CompleteJobs(1, [1], [1]))
-    assert [job.kind.spec.name for job in state.tables.jobs.values()] == ["thank"]
+    assert [job.spec_row.spec.name for job in state.tables.jobs.values()] == ["thank"]
 
 
 def test_runs_have_the_keys_and_locks_of_their_schedule() -> None:

@@ -248,7 +248,7 @@ def test_jobs_of_one_moment_share_its_memory_after_a_restart() -> None:
     assert len({id(job.created_ms) for job in jobs}) == 2
     assert len({id(job.run_at_ms) for job in jobs}) == 2
     assert len({id(job.timer) for job in jobs}) == 2
-    assert len({id(job.kind) for job in jobs}) == 1
+    assert len({id(job.spec_row) for job in jobs}) == 1
 
 
 def test_ten_thousand_jobs_survive_with_order_and_counts() -> None:

@@ -164,7 +164,7 @@ def work_in(state: State) -> Counter[Any]:
     """Describe the jobs, and all rows of the tables that are divided."""
     tables = state.tables
     found = Counter[Any](
-        ("job", job.id, job.kind.spec, job.state, job.attempt, job.run_at_ms, job.payload)
+        ("job", job.id, job.spec_row.spec, job.state, job.attempt, job.run_at_ms, job.payload)
         for job in tables.jobs.values()
     )
     found.update(("dead", job_id) for job_id in tables.dead)

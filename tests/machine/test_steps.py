@@ -9,7 +9,7 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.apply import FIRED_AT_ONCE, apply, apply_in_steps
+from cluster.machine.apply import FIRED_AT_ONCE, apply, apply_batch_in_steps
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
@@ -48,7 +48,7 @@ ALIKE = c.SubmitJobs([c.JobGroup(SPEC, [b"{}"] * COUNT, expires_at_ms=9_000)])
 
 def steps_of(state: State, batch: c.Batch) -> Iterator[tuple[list[Result], Effects] | None]:
     """None for each time that others may run; at the end what `apply` gives."""
-    work: Steps[tuple[list[Result], Effects]] = apply_in_steps(state, batch)
+    work: Steps[tuple[list[Result], Effects]] = apply_batch_in_steps(state, batch)
     while True:
         try:
             next(work)

@@ -54,7 +54,7 @@ def facts(state: State) -> dict[int, Any]:
     tables = state.tables
     return {
         job.id: (
-            job.kind.spec, job.payload, job.created_ms, job.attempt, job.failures,
+            job.spec_row.spec, job.payload, job.created_ms, job.attempt, job.failures,
             due_ms(state, job),
             job.extra and (job.extra.unique_key, job.extra.unique_ttl_ms, job.extra.schedule_id),
             tables.job_keys.of(job.id), tables.job_keys.wants(job.id), tables.job_notes.of(job.id),
@@ -176,7 +176,7 @@ def test_what_followed_is_cancelled_or_named() -> None:
     assert sorted(state.tables.jobs) == [1, 2, 3, second]
     assert state.tables.dependents.open_of(3) == (1,)
     tell(state, c.CancelJobs([1]))  # and again it is followed
-    assert [job.kind.spec.name for job in state.tables.jobs.values()].count("alert") == 2
+    assert [job.spec_row.spec.name for job in state.tables.jobs.values()].count("alert") == 2
     assert tell(state, Undo(undo_id, 0)) == [Rejected.UNKNOWN]
 
 

@@ -37,7 +37,7 @@ def run(state: State, *job_ids: int) -> None:
 
 
 def names(state: State) -> list[str]:
-    return sorted(job.kind.spec.name for job in state.tables.jobs.values())
+    return sorted(job.spec_row.spec.name for job in state.tables.jobs.values())
 
 
 def cancelled(state: State) -> tuple[int, list[int]]:

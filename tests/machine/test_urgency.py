@@ -31,5 +31,5 @@ def test_one_request_raises_the_nearest_and_no_more(monkeypatch: pytest.MonkeyPa
     for before in range(5):
         submit((9, before))
     submit((4, 5), (1, 5))
-    urgency = [state.tables.jobs[i].kind.spec.priority for i in range(1, 8)]
+    urgency = [state.tables.jobs[i].spec_row.spec.priority for i in range(1, 8)]
     assert urgency == [9, 9, 4, 4, 4, 4, 1]

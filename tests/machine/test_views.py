@@ -18,7 +18,7 @@ from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.jobs import dead_letters as dead_listing
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage import blocks, listing
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
@@ -32,7 +32,7 @@ filters = st.builds(
     st.sampled_from(["", "", "mail", "nothing"]),
     st.sampled_from(["", "", "x", "y"]),
     queues=st.sampled_from(
-        [None, None, SomeQueues(frozenset(("default", "other"))), SomeQueues(beginnings=("sl",))]
+        [None, None, QueueSet(frozenset(("default", "other"))), QueueSet(beginnings=("sl",))]
     ),
 )
 
@@ -41,7 +41,7 @@ def obvious(state: State, wanted: JobFilter, before_id: int, limit: int) -> list
     found = [
         job_id
         for job_id, job in sorted(state.tables.jobs.items(), reverse=True)
-        if (not before_id or job_id < before_id) and wanted.matches(job.state, job.kind.spec)
+        if (not before_id or job_id < before_id) and wanted.matches(job.state, job.spec_row.spec)
     ]
     return found[:limit]
 
@@ -92,7 +92,7 @@ def test_pages_are_the_newest_jobs_that_match(
             i
             for i, row in sorted(state.tables.dead.items(), reverse=True)
             if (not before_id or i < before_id)
-            and wanted.matches(lifecycle.FAILED, row.job.kind.spec)
+            and wanted.matches(lifecycle.FAILED, row.job.spec_row.spec)
         ][:limit]
     )
 

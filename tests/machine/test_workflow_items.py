@@ -183,7 +183,7 @@ def test_items_outlive_the_output_that_they_come_from() -> None:
     (flow,) = state.tables.workflows.by_id.values()
     assert flow.steps[1].outcome == b""
     given = []
-    while ids := [i for i in ready(state) if state.tables.jobs[i].kind.spec.name == "each"]:
+    while ids := [i for i in ready(state) if state.tables.jobs[i].spec_row.spec.name == "each"]:
         given += [state.tables.jobs[job_id].payload for job_id in ids]
         complete(state, ids)
         invariants.check(state)

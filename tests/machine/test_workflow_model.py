@@ -24,7 +24,7 @@ def run(state: State, fails: set[str], rng: random.Random) -> list[tuple[str, st
         job_id = rng.choice(live)
         tell(state, c.AssignJobs(1, [job_id]))
         job = state.tables.jobs[job_id]
-        spec = job.kind.spec
+        spec = job.spec_row.spec
         step = spec.tags[-1].partition("/")[2]
         order.append((spec.name, step))
         if spec.name == "work" and step in fails:

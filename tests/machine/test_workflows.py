@@ -63,7 +63,7 @@ def run(state: State, fails: set[str], rng: random.Random) -> None:
         job_id = rng.choice(live)
         tell(state, c.AssignJobs(1, [job_id]))
         job = state.tables.jobs[job_id]
-        if job.kind.spec.name in fails:
+        if job.spec_row.spec.name in fails:
             failure = c.JobFailure(job_id, job.attempt, "E", "broken", 0)
             tell(state, c.FailJobs(1, [failure]))
         else:
@@ -112,9 +112,9 @@ def test_a_failed_step_of_an_undone_workflow_does_not_live_again_alone() -> None
     ship = StepPlan("ship", JobSpec("ship", max_retries=0), (b"1",), (), (Edge(0),))
     tell(state, SubmitWorkflow("order", (charge, ship)))
     run(state, {"ship", "refund"}, random.Random(1))
-    dead = {letter.job.kind.spec.name: job_id for job_id, letter in state.tables.dead.items()}
+    dead = {letter.job.spec_row.spec.name: job_id for job_id, letter in state.tables.dead.items()}
     tell(state, c.RetryJobs([dead["ship"], dead["refund"]]))
-    assert [job.kind.spec.name for job in state.tables.jobs.values()] == ["refund"]
+    assert [job.spec_row.spec.name for job in state.tables.jobs.values()] == ["refund"]
     run(state, set(), random.Random(1))
     tell(state, RetryWorkflow(1))
     run(state, set(), random.Random(1))
@@ -138,7 +138,7 @@ def test_an_undo_runs_beside_its_step_where_its_own_queue_is_not_served(
     charge = StepPlan("a", JobSpec("charge", "pay"), (b"1",), undo=Callback(JobSpec("refund")))
     tell(state, SubmitWorkflow("order", (charge, StepPlan("b", JobSpec("b"), (b"1",)))))
     tell(state, c.AssignJobs(2, [2]), c.CompleteJobs(2, [2], [1]), CancelWorkflow(1, "enough"))
-    assert [(j.kind.spec.name, j.kind.spec.queue) for j in state.tables.jobs.values()] == [
+    assert [(j.spec_row.spec.name, j.spec_row.spec.queue) for j in state.tables.jobs.values()] == [
         ("refund", queue)
     ]
 

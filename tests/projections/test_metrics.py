@@ -76,12 +76,12 @@ async def test_of_very_many_queues_the_largest_are_shown_and_the_rest_as_one() -
     """And the thread that writes them needs nothing that changes meanwhile."""
     state = State()
     for number in range(QUEUES_SHOWN_MAX + 500):
-        kind = state.tables.intern(JobSpec("send", f"customer{number}"))
-        state.tables.count_kind(kind, lifecycle.SCHEDULED, 1 + (number >= 500))
+        kind = state.tables.intern_spec(JobSpec("send", f"customer{number}"))
+        state.tables.count_by_spec(kind, lifecycle.SCHEDULED, 1 + (number >= 500))
     metrics = Metrics(lambda: state, dict)
     writing = asyncio.create_task(metrics.rendered())
     await asyncio.sleep(0)
-    state.tables.intern(JobSpec("send", "came meanwhile"))
+    state.tables.intern_spec(JobSpec("send", "came meanwhile"))
     lines = (await writing).decode().splitlines()
     scheduled = [line for line in lines if 'state="scheduled"' in line]
     assert len(scheduled) == QUEUES_SHOWN_MAX + 1

@@ -57,7 +57,7 @@ def test_a_step_has_what_happened_in_it(replica, state, series):
 
 
 def test_silence_is_zero_and_keeps_what_waits(replica, state, series):
-    queue = state.tables.intern(JobSpec("t", "mail")).queue
+    queue = state.tables.intern_spec(JobSpec("t", "mail")).queue
     apply(replica, T0)
     queue.ready = state.tables.jobs.in_blocks = 4
     apply(replica, T0 + 5_000, submitted=4)

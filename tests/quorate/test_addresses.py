@@ -43,7 +43,7 @@ def test_what_was_configured_stays_for_the_day_when_nobody_else_answers() -> Non
     addresses = learned([A, B], {"a": A, "c": C})
     assert addresses.in_turn(0.0) == [A, C, B]
     for node in (A, C):
-        addresses.left(node, 5.0, is_silent=False)  # alive, but without a majority
+        addresses.record_failure(node, 5.0, is_silent=False)  # alive, but without a majority
     assert addresses.in_turn(6.0)[0] == B
 
 
@@ -91,7 +91,7 @@ def test_what_an_answer_can_make_a_client_remember_is_bounded() -> None:
         told = [(str(n), f"http://10.1.{n >> 8}.{n & 255}:1") for n in range(start, start + 1_000)]
         addresses.learn(told, A)
         for member_id, url in addresses.unproven(0.0):
-            addresses.left(url, 0.0, is_silent=True)
+            addresses.record_failure(url, 0.0, is_silent=True)
             addresses.prove(member_id, url)
     assert len(addresses.nodes) == 1 + MEMBERS_MAX
     assert len(addresses._avoided) == len(addresses._left_at) == MEMBERS_MAX
@@ -102,7 +102,7 @@ def test_a_load_balancer_is_used_as_long_as_it_answers() -> None:
     addresses = learned([balancer], {"a": A, "b": B}, balancer)
     assert addresses.in_turn(0.0) == [balancer, A, B]
     assert not addresses.may_follow(A, 0.0)
-    addresses.left(balancer, 1.0, is_silent=True)
+    addresses.record_failure(balancer, 1.0, is_silent=True)
     assert addresses.in_turn(1.0) == [A, B, balancer]
     assert addresses.in_turn(100.0) == [balancer, A, B]
 
@@ -110,7 +110,7 @@ def test_a_load_balancer_is_used_as_long_as_it_answers() -> None:
 def test_who_was_given_one_node_asks_that_while_it_answers() -> None:
     addresses = learned([A], {"a": A, "b": B})
     assert (addresses.may_follow(B, 0.0), addresses.any(0.0)) == (False, A)
-    addresses.left(A, 1.0, is_silent=True)
+    addresses.record_failure(A, 1.0, is_silent=True)
     assert addresses.in_turn(1.0) == [B, A]
 
 
@@ -119,7 +119,7 @@ def test_who_was_given_members_follows_the_leader_to_new_ones() -> None:
     assert addresses.may_follow(C, 0.0)
     assert not addresses.may_follow(D, 0.0)
     assert not addresses.may_follow(A, 0.0)  # no member any more
-    addresses.left(C, 1.0, is_silent=True)
+    addresses.record_failure(C, 1.0, is_silent=True)
     assert (addresses.may_follow(C, 10.0), addresses.may_follow(C, 11.0)) == (False, True)
 
 
@@ -129,7 +129,7 @@ def test_in_trouble_every_node_has_its_turn() -> None:
     for second in range(6):
         node = addresses.in_turn(float(second))[0]
         asked.append(node)
-        addresses.left(node, float(second), is_silent=False)
+        addresses.record_failure(node, float(second), is_silent=False)
     assert asked == [A, B, C, A, B, C]
 
 
@@ -166,9 +166,9 @@ def test_a_replaced_primary_is_not_used_until_it_is_a_member_again() -> None:
 
 def test_a_cluster_that_was_restored_after_a_failover_is_accepted_in_the_end() -> None:
     addresses = after_a_failover()
-    addresses.left(B, 10.0, is_silent=True)
+    addresses.record_failure(B, 10.0, is_silent=True)
     assert addresses.nodes == [B]
-    addresses.left(B, 11.0 + GENERATION_SECONDS, is_silent=True)
+    addresses.record_failure(B, 11.0 + GENERATION_SECONDS, is_silent=True)
     assert addresses.learn_of_generation(0, [("a", A)], A, 12.0 + GENERATION_SECONDS)
     assert A in addresses.nodes
 

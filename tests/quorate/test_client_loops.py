@@ -13,7 +13,7 @@ from quorate import Client, ClientClosed, OutcomeUnknown, Unavailable
 from quorate.clients.connection.event_loop_local import PerLoop
 from quorate.clients.submission_batching import Submitter
 from quorate.clients.transport import Response, Transport, _Failure
-from quorate.clients.wait_for_many import BLOCKING_MAX
+from quorate.clients.wait_for_many import LONG_POLLS_MAX
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 THREADS = 8
@@ -62,7 +62,7 @@ async def test_calls_that_wait_for_an_absent_cluster_end_as_unavailable_when_the
 ) -> None:
     """A web service that stops answers them as it does whenever the cluster is away."""
     client = Client("http://127.0.0.1:1", retry_seconds=600)
-    crowd = [client.handle("1").wait() for _ in range(BLOCKING_MAX + 1)]
+    crowd = [client.handle("1").wait() for _ in range(LONG_POLLS_MAX + 1)]
 
     async def follow() -> None:
         async for _ in client.jobs.events("1"):
@@ -94,13 +94,13 @@ class Silence(Transport):
         self._first = first
         self._try_seconds = try_seconds
 
-    async def _try(self, *args: object, **options: object) -> Response | _Failure:
+    async def _send_and_track_node(self, *args: object, **options: object) -> Response | _Failure:
         total = options["timeout"].total  # type: ignore[attr-defined]
         self.totals.append(total)
         if self._first is not None and len(self.totals) == 1:
             return self._first
         await asyncio.sleep(min(total, self._try_seconds))
-        return _Failure(Unavailable("no answer"), applied=True)
+        return _Failure(Unavailable("no answer"), may_have_applied=True)
 
 
 async def seconds_of(transport: Transport, answer_seconds: float = 10.0) -> float:
@@ -150,14 +150,16 @@ class Outage(Transport):
         super().__init__("http://127.0.0.1:1", retry_seconds=retry_seconds)
         self._away_seconds, self._status, self._back_at = away_seconds, status, 0.0
 
-    async def _try(self, *args: object, **options: object) -> Response | _Failure:
+    async def _send_and_track_node(self, *args: object, **options: object) -> Response | _Failure:
         loop = asyncio.get_running_loop()
         if not self._back_at:
             await asyncio.sleep(19)
             self._back_at = loop.time() + self._away_seconds
-            return _Failure(Unavailable("gone", status=self._status), applied=not self._status)
+            return _Failure(
+                Unavailable("gone", status=self._status), may_have_applied=not self._status
+            )
         if loop.time() < self._back_at:
-            return _Failure(Unavailable("cannot reach it"), applied=False)
+            return _Failure(Unavailable("cannot reach it"), may_have_applied=False)
         return Response(200, {}, b"")
 
 
@@ -176,7 +178,9 @@ def test_who_has_waited_for_a_job_is_as_patient_with_an_outage_as_others(
 
 
 def test_a_refusal_is_told_rather_than_the_silence_after_it() -> None:
-    refused = _Failure(Unavailable("no quorum; nothing was applied", status=503), applied=False)
+    refused = _Failure(
+        Unavailable("no quorum; nothing was applied", status=503), may_have_applied=False
+    )
 
     async def ask() -> None:
         with pytest.raises(Unavailable, match="no quorum"):
@@ -192,7 +196,7 @@ def test_a_refusal_is_told_rather_than_the_silence_after_it() -> None:
 
 
 def test_a_last_try_that_is_cut_short_hides_no_better_reason() -> None:
-    refused = _Failure(Unavailable("cannot reach it"), applied=False)
+    refused = _Failure(Unavailable("cannot reach it"), may_have_applied=False)
 
     async def ask() -> None:
         with pytest.raises(Unavailable, match="cannot reach it"):

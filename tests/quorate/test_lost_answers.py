@@ -21,7 +21,7 @@ class Wire:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.loses = 0
-        ask = Transport._ask
+        ask = Transport._send_once
 
         async def lossy(
             transport: Transport, node: str, method: str, path: str, **more: Any
@@ -29,10 +29,10 @@ class Wire:
             outcome = await ask(transport, node, method, path, **more)
             if self.loses and method != "GET" and isinstance(outcome, Response):
                 self.loses -= 1
-                return _Failure(Unavailable("the answer was lost"), applied=True)
+                return _Failure(Unavailable("the answer was lost"), may_have_applied=True)
             return outcome
 
-        monkeypatch.setattr(Transport, "_ask", lossy)
+        monkeypatch.setattr(Transport, "_send_once", lossy)
 
 
 @pytest.fixture
@@ -104,7 +104,7 @@ async def test_a_job_that_started_may_have_been_changed_before(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = await client.submit("t")
-    ask = Transport._ask
+    ask = Transport._send_once
 
     async def begun(transport: Transport, node: str, method: str, path: str, **more: Any) -> Any:
         """Between the change, whose answer is lost, and its repetition the job is over."""
@@ -112,8 +112,8 @@ async def test_a_job_that_started_may_have_been_changed_before(
             return await ask(transport, node, method, path, **more)
         await ask(transport, node, method, path, **more)
         await job.cancel()
-        return _Failure(Unavailable("the answer was lost"), applied=True)
+        return _Failure(Unavailable("the answer was lost"), may_have_applied=True)
 
-    monkeypatch.setattr(Transport, "_ask", begun)
+    monkeypatch.setattr(Transport, "_send_once", begun)
     with pytest.raises(OutcomeUnknown, match="may have been changed"):
         await client.jobs.change(job.id, priority=1)

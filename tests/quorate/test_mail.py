@@ -133,7 +133,7 @@ async def test_a_server_on_this_machine_needs_no_signed_certificate(
         assert len(server.mails) == 1
         await asyncio.to_thread(delivery(port, url=f"{kind}://me:w\u00f6rd@127.0.0.1").run)
         assert server.signed_on[-1] == "\0me\0w\u00f6rd"
-        monkeypatch.setattr(mail, "_is_here", lambda line: False)
+        monkeypatch.setattr(mail, "_is_local", lambda line: False)
         assert "certificate verify failed" in str(await refusal(delivery(port, url=url)))
 
 

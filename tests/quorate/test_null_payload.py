@@ -17,7 +17,7 @@ from quorate.cli.command_line import build_parser
 from quorate.cli.jobs import submit
 from quorate.cli.schedules import flags
 from quorate.testing import local_node, run_task
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, given
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, mark_explicit_null
 
 MODULE = """
 from quorate import Scheduler
@@ -31,7 +31,7 @@ def shown(x: int | None = 5) -> int | None:
 
 
 def test_only_a_given_null_is_kept_with_a_blank() -> None:
-    assert (given(b"null"), given(b'"null"')) == (NULL, b'"null"')
+    assert (mark_explicit_null(b"null"), mark_explicit_null(b'"null"')) == (NULL, b'"null"')
     assert json.loads(NULL) is json.loads(ABSENT) is None
 
 

@@ -229,7 +229,7 @@ async def test_a_process_that_starts_slowly_serves_the_next_attempt(module: Modu
     process = await tools.processes().take()
     assert process.is_ready
     assert len(tools.process_groups) == 1
-    tools.processes().give(process)
+    tools.processes().release(process)
     await tools.processes().close()
 
 

@@ -40,7 +40,7 @@ class Slots:
     async def results(self) -> list[Any]:
         """Once nothing runs: (kind, job id, output or error type), in the order they ended."""
         await self.runner.wait_idle()
-        said = [unpack(frame) for frame in self.outbox.frames()]
+        said = [unpack(frame) for frame in self.outbox.take_frames()]
         ended = [frame for frame in said if frame[0] in ("done", "failed", "released")]
         return [(frame[0], *item[:1], *item[2:3]) for frame in ended for item in frame[2]]
 
@@ -93,7 +93,7 @@ async def test_jobs_that_wait_have_tasks_of_their_own_and_do_not_hold_up_each_ot
     assert len(await slots.results()) == 50
     # The last one did not wait, but had its task already.
     assert len(tasks) == 50
-    assert slots.executors["waits"].waits
+    assert slots.executors["waits"].needs_own_task
 
 
 async def test_a_job_that_waits_now_and_then_holds_up_nobody(app: Scheduler) -> None:
@@ -304,7 +304,7 @@ async def test_like_jobs_start_as_rows_do(app: Scheduler) -> None:
         return [number, ctx.name, ctx.queue, ctx.attempt, ctx.failures, ctx.max_retries]
 
     slots = Slots(app)
-    slots.outbox.completed((4, 1), None, None)  # not acknowledged yet
+    slots.outbox.add_success((4, 1), None, None)  # not acknowledged yet
     jobs = HomogeneousJobs(
         "tell", "mail", 0, 9, [1, 2, 2, 4], [1, 3, 3, 1], [b"1", b"2", b"2", b"4"], [0, 2, 2, 0]
     )
@@ -353,14 +353,14 @@ async def test_a_slot_that_was_lent_and_taken_is_owed_after_a_reconnect(app: Sch
 
     slots = Slots(app)
     slots.start("work", range(SLOTS))
-    slots.runner.lend(1)
+    slots.runner.release_slots(1)
     slots.start("work", [SLOTS])  # the leader gives that slot to another job
-    slots.runner.lend(-1)  # just as it is needed back
-    slots.outbox.frames()
+    slots.runner.release_slots(-1)  # just as it is needed back
+    slots.outbox.take_frames()
     slots.outbox.restart((), slots.runner.free_slots)
     gate.set()
     await slots.runner.wait_idle()
-    said = [unpack(frame) for frame in slots.outbox.frames()]
+    said = [unpack(frame) for frame in slots.outbox.take_frames()]
     assert sum(frame[-1] for frame in said if frame[0] in ("done", "credit")) == SLOTS
 
 

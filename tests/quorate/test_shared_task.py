@@ -39,7 +39,7 @@ class Incomparable:
 def said(outbox: ReportQueue) -> tuple[dict[int, Any], int]:
     """Results by job, and all slots that have become free."""
     results, credit = {}, 0
-    for frame in map(unpack, outbox.frames()):
+    for frame in map(unpack, outbox.take_frames()):
         kind, *parts, more = frame
         if kind == "log":  # live lines; results have them, too
             continue

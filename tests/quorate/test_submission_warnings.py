@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.clients.submission_batching import _post_valid_jobs
+from quorate.clients.submission_batching import post_batch
 from quorate.clients.transport import Response
 
 
@@ -19,7 +19,7 @@ async def test_what_no_worker_can_take_is_told_once(caplog: pytest.LogCaptureFix
 
     ids, transport = iter("12"), SimpleNamespace(request=request)
     for expected in "12":
-        assert (await _post_valid_jobs(transport, [b"{}"]))[0] == [expected]  # type: ignore[arg-type]
+        assert (await post_batch(transport, [b"{}"]))[0] == [expected]  # type: ignore[arg-type]
     assert caplog.messages == [
         "job 1 was accepted, but waits because no worker can take it: it needs 7 ovens"
     ]

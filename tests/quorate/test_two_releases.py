@@ -12,7 +12,7 @@ import pytest
 from quorate import Context, EndedJob, PayloadInvalid, RetryLater, Scheduler, Task
 from quorate.application.context import CURRENT
 from quorate.testing import ContextStub
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, given
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
 
 
 class Order(msgspec.Struct):
@@ -33,7 +33,7 @@ def _task(function: Callable[..., Any]) -> Task[Any]:
 
 def _sent(task: Task[Any], *args: Any, **named: Any) -> bytes:
     payload = task.job(*args, **named).payload
-    return ABSENT if payload is msgspec.UNSET else given(bytes(payload))
+    return ABSENT if payload is msgspec.UNSET else mark_explicit_null(bytes(payload))
 
 
 def _read(task: Task[Any], raw: bytes) -> dict[str, Any]:
@@ -90,7 +90,10 @@ def test_what_came_without_a_mark_is_read_as_far_as_it_can_be_known(
 ) -> None:
     """From earlier releases and over HTTP."""
     before, after = _task(old), _task(new)
-    alone, named = given(msgspec.json.encode(value)), msgspec.json.encode({"order": value})
+    alone, named = (
+        mark_explicit_null(msgspec.json.encode(value)),
+        msgspec.json.encode({"order": value}),
+    )
     assert _read(before, alone) == _read(after, alone) == _read(after, named) == {"order": value}
     if old not in (one_dict, one_untyped):  # to which it may be an order that has a field `order`
         assert _read(before, named) == {"order": value}

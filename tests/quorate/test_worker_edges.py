@@ -284,7 +284,9 @@ async def test_a_stop_before_the_first_step_frees_the_slot() -> None:
     runner.release_all()
     await runner.wait_idle()
     assert ran == []
-    assert [unpack(frame) for frame in outbox.frames()] == [["released", 1, [[2, 1], [3, 1]], 0]]
+    assert [unpack(frame) for frame in outbox.take_frames()] == [
+        ["released", 1, [[2, 1], [3, 1]], 0]
+    ]
 
 
 @simulation()
@@ -342,7 +344,7 @@ async def test_an_unknown_task_is_final_and_names_what_is_known() -> None:
     runner = Runner({"simulate": BUILT_IN["simulate"](Tools(1))}, outbox, 1)
     runner.start([Assignment(1, 1, "nonsense")])
     await runner.wait_idle()
-    ((kind, _, [(_, _, error_type, message, retryable, _)], _),) = map(unpack, outbox.frames())
+    ((kind, _, [(_, _, error_type, message, retryable, _)], _),) = map(unpack, outbox.take_frames())
     assert (kind, error_type, retryable) == ("failed", "unknown_task", False)
     assert "this worker knows: simulate" in message
     assert "renamed, declare it with @app.task(name='" in message

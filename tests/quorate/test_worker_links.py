@@ -35,22 +35,22 @@ def test_frames_of_a_later_release_are_read() -> None:
 
 async def test_results_gather_and_stay_held_until_acknowledged() -> None:
     outbox = ReportQueue()
-    outbox.completed((1, 1), b"1", None)
-    outbox.completed((2, 1), None, "log")
-    outbox.failed((3, 2), "ValueError", "bad", True, None)
+    outbox.add_success((1, 1), b"1", None)
+    outbox.add_success((2, 1), None, "log")
+    outbox.add_failure((3, 2), "ValueError", "bad", True, None)
     outbox.released((4, 1))
     outbox.credit(4)
-    sent = [unpack(frame) for frame in outbox.frames()]
+    sent = [unpack(frame) for frame in outbox.take_frames()]
     assert sent == [
         ["done", 1, [[1, 1, b"1", None], [2, 1, None, "log"]], 4],
         ["failed", 2, [[3, 2, "ValueError", "bad", True, None]], 0],
         ["released", 3, [[4, 1]], 0],
     ]
-    assert outbox.frames() == []
+    assert outbox.take_frames() == []
     outbox.ack(1)
     assert outbox.held == {(3, 2), (4, 1)}
     outbox.restart([(4, 1)], 7)
-    again = [unpack(frame) for frame in outbox.frames()]
+    again = [unpack(frame) for frame in outbox.take_frames()]
     assert again == [["failed", 4, [[3, 2, "ValueError", "bad", True, None]], 7]]
     outbox.ack(3)  # of the connection before: means nothing now
     assert outbox.held == {(3, 2)}
@@ -61,16 +61,16 @@ async def test_results_gather_and_stay_held_until_acknowledged() -> None:
 async def test_a_node_that_reads_columns_gets_successes_without_rows() -> None:
     outbox = ReportQueue()
     outbox.columns = True
-    outbox.completed((1, 1), None, None)
-    outbox.completed((2, 3), None, None)
+    outbox.add_success((1, 1), None, None)
+    outbox.add_success((2, 3), None, None)
     outbox.credit(2)
-    assert [unpack(frame) for frame in outbox.frames()] == [
+    assert [unpack(frame) for frame in outbox.take_frames()] == [
         ["completed", 1, [1, 2], [1, 3], None, None, 2]
     ]
-    outbox.completed((3, 1), b"3", None)
-    outbox.completed((4, 1), None, "log")
+    outbox.add_success((3, 1), b"3", None)
+    outbox.add_success((4, 1), None, "log")
     outbox.released((5, 1))
-    assert [unpack(frame) for frame in outbox.frames()] == [
+    assert [unpack(frame) for frame in outbox.take_frames()] == [
         ["completed", 2, [3, 4], [1, 1], [b"3", None], [None, "log"], 0],
         ["released", 3, [[5, 1]], 0],
     ]
@@ -78,7 +78,7 @@ async def test_a_node_that_reads_columns_gets_successes_without_rows() -> None:
     assert outbox.held == {(3, 1), (4, 1), (5, 1)}
     outbox.columns = False  # the next leader is of an older release
     outbox.restart([(4, 1)], 0)
-    assert [unpack(frame) for frame in outbox.frames()] == [
+    assert [unpack(frame) for frame in outbox.take_frames()] == [
         ["done", 4, [[3, 1, b"3", None]], 0],
         ["released", 5, [[5, 1]], 0],
     ]
@@ -87,16 +87,16 @@ async def test_a_node_that_reads_columns_gets_successes_without_rows() -> None:
 async def test_successes_with_and_without_an_output_share_a_frame() -> None:
     outbox = ReportQueue()
     outbox.columns = True
-    outbox.completed((1, 1), None, None)
-    outbox.completed((2, 1), b"2", None)
-    assert [unpack(frame) for frame in outbox.frames()] == [
+    outbox.add_success((1, 1), None, None)
+    outbox.add_success((2, 1), b"2", None)
+    assert [unpack(frame) for frame in outbox.take_frames()] == [
         ["completed", 1, [2, 1], [1, 1], [b"2", None], None, 0]
     ]
-    outbox.completed((3, 1), None, None)
-    assert len(outbox.frames()) == 1
+    outbox.add_success((3, 1), None, None)
+    assert len(outbox.take_frames()) == 1
     outbox.columns = False  # the next leader is of an older release
     outbox.restart([], 0)
-    assert [unpack(frame) for frame in outbox.frames()] == [
+    assert [unpack(frame) for frame in outbox.take_frames()] == [
         ["done", 3, [[2, 1, b"2", None], [1, 1, None, None], [3, 1, None, None]], 0]
     ]
     outbox.ack(3)
@@ -106,9 +106,9 @@ async def test_successes_with_and_without_an_output_share_a_frame() -> None:
 async def test_large_results_are_spread_over_frames() -> None:
     outbox = ReportQueue()
     for number in range(5):
-        outbox.completed((number, 1), b"x" * (FRAME_BYTES_MAX // 2), None)
+        outbox.add_success((number, 1), b"x" * (FRAME_BYTES_MAX // 2), None)
     outbox.credit(5)
-    sent = [unpack(frame) for frame in outbox.frames()]
+    sent = [unpack(frame) for frame in outbox.take_frames()]
     assert [len(frame[2]) for frame in sent] == [1, 1, 1, 1, 1]
     assert [frame[3] for frame in sent] == [5, 0, 0, 0, 0]
 
@@ -117,7 +117,7 @@ async def test_a_flood_of_live_log_is_cut() -> None:
     outbox = ReportQueue()
     for _ in range(1000):
         outbox.log((1, 1), "x" * 10_000)
-    size = sum(len(frame) for frame in outbox.frames())
+    size = sum(len(frame) for frame in outbox.take_frames())
     assert 500_000 < size < 1_200_000
 
 

@@ -183,7 +183,7 @@ async def test_all_that_was_said_goes_in_place_of_its_lines() -> None:
     outbox, key, other = ReportQueue(), (7, 1), (8, 1)
     outbox.log(key, "begun")
     outbox.log(other, "a line")
-    outbox.log_again({key: "begun\nhalf"})
+    outbox.resend_logs({key: "begun\nhalf"})
     outbox.log(key, "late")
     assert outbox.take()[2] == {
         key: {"text": "begun\nhalf\nlate", "is_all": True}, other: {"text": "a line"}

@@ -76,7 +76,7 @@ def forget_what_was_taken(patch: pytest.MonkeyPatch) -> None:
             session.refund(len(jobs))
         self._wake_later()
 
-    patch.setattr(Dispatcher, "_take_back", take_back)
+    patch.setattr(Dispatcher, "_requeue", take_back)
 
 
 def queue_up_again(patch: pytest.MonkeyPatch) -> None:

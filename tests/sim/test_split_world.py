@@ -37,7 +37,7 @@ async def wait_for_nothing(*arguments: Any) -> None:
 
 
 def erase_everything(history: History, tenants: Any, until_ms: int) -> None:
-    history._shown = frozenset(), until_ms
+    history._keep_only_arguments = frozenset(), until_ms
 
 
 def become_with_old_ids(

@@ -198,13 +198,13 @@ def test_a_stall_explains_what_happens_right_after_it() -> None:
     """Also to whom the loop gets before its timers, and not for ever."""
     watched = Watched()
     watched.now_s += 0.4
-    assert watched.watch.stood_s() == pytest.approx(0.4)
+    assert watched.watch.stall_seconds() == pytest.approx(0.4)
     watched.turn(late_s=0.4)
-    assert watched.watch.stood_s() == pytest.approx(0.4)
+    assert watched.watch.stall_seconds() == pytest.approx(0.4)
     for _ in range(30):
         watched.now_s += 0.05
         watched.turn(late_s=0.001)
-    assert watched.watch.stood_s() == pytest.approx(0.001)
+    assert watched.watch.stall_seconds() == pytest.approx(0.001)
 
 
 @pytest.mark.parametrize(("share", "load"), [(0.0, 0.0), (0.03, 0.1), (0.3, 1.0), (1.0, 1.0)])

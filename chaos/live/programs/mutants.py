@@ -53,7 +53,7 @@ def newest_first() -> None:
 
     def add(lane: Lane, entry: JobEntry) -> None:
         some = queued(entry)
-        lane.level(entry.kind.spec.priority).appendleft(some)
+        lane.level(entry.spec_row.spec.priority).appendleft(some)
         lane._jobs += entry.live
 
     Lane.add = add  # type: ignore[method-assign]

@@ -165,7 +165,7 @@ class World(Simulation):
         state, entry = raft.state, (raft.consensus.cluster_id, index)
         ended = [finished.job for finished in effects.jobs_finished]
         for job in (*effects.jobs_assigned, *ended):
-            owner, own = tables.owner_of(state, job.kind.spec.queue), tables.own_cell(state)
+            owner, own = tables.owner_of(state, job.spec_row.spec.queue), tables.own_cell(state)
             if owner not in (None, own):
                 self.fail(f"{own} has assigned or finished job {job.id}, which belongs to {owner}")
         for job in ended:

@@ -42,7 +42,7 @@ class Delivery:
         self._registry = registry
         self._spawn = spawn
         self._wake_dispatcher = wake_dispatcher
-        self.total = 0  # jobs that were sent
+        self.sent_total = 0  # jobs that were sent
 
     def deliver(self, session: Session, jobs: Sequence[Job], reserved: int) -> None:
         """Send the jobs that are still assigned to this worker, and refund the unused part of
@@ -51,46 +51,46 @@ class Delivery:
         A job may have been cancelled since. Jobs that cannot be sent, or were already asked to
         stop, are released.
         """
-        if (runs := id_ranges(jobs)) and self.try_deliver_ranges(session, runs, reserved):
+        if (ranges := id_ranges(jobs)) and self.try_deliver_ranges(session, ranges, reserved):
             return
         # Leave out the jobs that have changed, must stop or cannot be decrypted.
-        held = self._still_assigned(session, rows_of(jobs, self._raft.state))
-        if len(held) < len(jobs) and (changed := self._changed(session, jobs)):
+        sendable = self._still_assigned(session, rows_of(jobs, self._raft.state))
+        if len(sendable) < len(jobs) and (changed := self._cancelled_or_edited(session, jobs)):
             self._spawn(self._release(session.worker_id, changed))
-        have_extras = [job.extra for job in held].count(None) < len(held)
-        if have_extras and (stopping := [*filter(is_stopping, held)]):
-            held = [job for job in held if not is_stopping(job)]
+        have_extras = [job.extra for job in sendable].count(None) < len(sendable)
+        if have_extras and (stopping := [*filter(is_stopping, sendable)]):
+            sendable = [job for job in sendable if not is_stopping(job)]
             self._spawn(self._release(session.worker_id, stopping))
         data_keys = self._proposer.sealer.data_keys
         if data_keys.is_on:
-            held = self._decryptable(data_keys, session, held)
-        if len(held) < reserved:
-            session.refund(reserved - len(held))
+            sendable = self._decryptable(data_keys, session, sendable)
+        if len(sendable) < reserved:
+            session.refund(reserved - len(sendable))
             self._wake_dispatcher()
-        if not held:
+        if not sendable:
             return
         if session.sink is None or self._registry.sessions.get(session.worker_id) is not session:
             # The worker reconnected or left between the proposal and the commit.
-            self._spawn(self._release(session.worker_id, held))
+            self._spawn(self._release(session.worker_id, sendable))
             return
-        self.total += len(held)
+        self.sent_total += len(sendable)
         tables, decryptor = self._raft.state.tables, data_keys if data_keys.is_on else None
         assigned = Assigned(
-            held, tables.checkpoints, decryptor, tables.functions, have_extras=have_extras
+            sendable, tables.checkpoints, decryptor, tables.functions, have_extras=have_extras
         )
         session.sink.send_jobs(assigned)  # The sink is usually a `WorkerConnection`.
 
-    def try_deliver_ranges(self, session: Session, runs: Sequence[range], reserved: int) -> bool:
+    def try_deliver_ranges(self, session: Session, ranges: Sequence[range], reserved: int) -> bool:
         """Send jobs that started together without creating rows (the fast path of `deliver`).
         Return False, and send nothing, if the fast path does not apply."""
-        jobs, count = self._raft.state.tables.jobs, sum(map(len, runs))
-        found = jobs.started_together(runs, session.worker_id)
-        is_here = self._registry.sessions.get(session.worker_id) is session
+        jobs, count = self._raft.state.tables.jobs, sum(map(len, ranges))
+        found = jobs.started_together(ranges, session.worker_id)
+        is_current = self._registry.sessions.get(session.worker_id) is session
         if found is None or count < reserved or self._proposer.sealer.data_keys.is_on:
             return False
-        if session.sink is None or not is_here:
+        if session.sink is None or not is_current:
             return False
-        self.total += count
+        self.sent_total += count
         session.sink.send_jobs(AssignedTogether(found))
         return True
 
@@ -99,10 +99,10 @@ class Delivery:
     ) -> Sequence[Job]:
         """Return the jobs whose payloads this node can decrypt. The others are postponed until the
         leader has their tenant's key."""
-        closed = [job for job in jobs if data_keys.lacks(job.kind.spec.queue)]
-        if closed:
-            self._spawn(self._postpone(session.worker_id, closed))
-        return [job for job in jobs if job not in closed] if closed else jobs
+        undecryptable = [job for job in jobs if data_keys.lacks(job.spec_row.spec.queue)]
+        if undecryptable:
+            self._spawn(self._postpone(session.worker_id, undecryptable))
+        return [job for job in jobs if job not in undecryptable] if undecryptable else jobs
 
     def _still_assigned(self, session: Session, jobs: Sequence[Job]) -> Sequence[Job]:
         """Return those of the jobs that the state shows as running on this worker."""
@@ -115,7 +115,7 @@ class Delivery:
             if job.state == RUNNING and job.worker_id == worker_id and table.row(job.id) is job
         ]
 
-    def _changed(self, session: Session, jobs: Sequence[Job]) -> list[Job]:
+    def _cancelled_or_edited(self, session: Session, jobs: Sequence[Job]) -> list[Job]:
         """Return assigned jobs that were cancelled or edited after the dispatcher took them. An
         edited job may now need a different worker."""
         state, worker_id = self._raft.state, session.worker_id

@@ -56,9 +56,9 @@ class Assigned:
         if self._may_be_special():
             rest = [job for job in jobs if self._is_special(job)]
             jobs = [job for job in jobs if not self._is_special(job)]
-        homogeneous, ungrouped = _by_kind(jobs)
+        homogeneous, ungrouped = _by_spec(jobs)
         rows = [self._row(job) for job in rest + ungrouped]
-        columns = [_columns(kind, jobs) for kind, jobs in homogeneous]
+        columns = [_columns(spec_row, jobs) for spec_row, jobs in homogeneous]
         if self._data_keys is not None:
             columns = [
                 replace(each, payloads=[self._decrypt(text, each.queue) for text in each.payloads])
@@ -115,24 +115,26 @@ class AssignedTogether(Assigned):
     def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
         groups, ungrouped = self._started.columns(HOMOGENEOUS_MIN)
         homogeneous = []
-        for kind, ids, attempts, payloads in groups:
-            spec = kind.spec
+        for spec_row, ids, attempts, payloads in groups:
+            spec = spec_row.spec
             header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
             homogeneous.append(HomogeneousJobs(*header, ids, attempts, payloads))
         return homogeneous, Assigned(ungrouped, have_extras=False).rows() if ungrouped else []
 
 
-def _by_kind(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:
+def _by_spec(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:
     """Return the large groups of jobs with the same spec, and the remaining jobs."""
-    if len(jobs) >= HOMOGENEOUS_MIN and [job.kind for job in jobs].count(jobs[0].kind) == len(jobs):
-        return [(jobs[0].kind, [*jobs])], []
+    if len(jobs) >= HOMOGENEOUS_MIN and [job.spec_row for job in jobs].count(
+        jobs[0].spec_row
+    ) == len(jobs):
+        return [(jobs[0].spec_row, [*jobs])], []
     groups: dict[int, list[Job]] = {}
     for job in jobs:
-        groups.setdefault(id(job.kind), []).append(job)
+        groups.setdefault(id(job.spec_row), []).append(job)
     homogeneous = [
-        (group[0].kind, group) for group in groups.values() if len(group) >= HOMOGENEOUS_MIN
+        (group[0].spec_row, group) for group in groups.values() if len(group) >= HOMOGENEOUS_MIN
     ]
-    return homogeneous, [job for job in jobs if len(groups[id(job.kind)]) < HOMOGENEOUS_MIN]
+    return homogeneous, [job for job in jobs if len(groups[id(job.spec_row)]) < HOMOGENEOUS_MIN]
 
 
 def _has_own_times(job: Job) -> bool:
@@ -140,8 +142,8 @@ def _has_own_times(job: Job) -> bool:
     return extra is not None and (extra.deadline_ms != 0 or extra.logical is not None)
 
 
-def _columns(kind: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
-    spec, failures = kind.spec, [job.failures for job in jobs]
+def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
+    spec, failures = spec_row.spec, [job.failures for job in jobs]
     return HomogeneousJobs(
         spec.name,
         spec.queue,
@@ -157,7 +159,7 @@ def _columns(kind: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
 def _row(job: Job, checkpoint: bytes, *, has_steps: bool) -> Assignment:
     """Build one job's assignment. The timeout is capped at the time left until the job's deadline,
     so that the worker needs no wall clock."""
-    spec, timeout_ms = job.kind.spec, job.kind.spec.timeout_ms
+    spec, timeout_ms = job.spec_row.spec, job.spec_row.spec.timeout_ms
     deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
     if deadline_ms:
         left_ms = max(deadline_ms - job.started_ms, 1)

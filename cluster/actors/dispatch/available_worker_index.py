@@ -90,7 +90,7 @@ class Group:
             self._places = [*self._known.values()]
             heapify(self._places)
 
-    def most_free(self, wanted: int) -> list[Place]:
+    def worker_with_most_credit(self, wanted: int) -> list[Place]:
         """Return the entries of the `wanted` pools whose best workers have the most credit."""
         places, known = self._places, self._known
         found: list[Place] = []
@@ -231,15 +231,15 @@ class PoolIndex:
 
 def _may_start(ready: ReadyQueues, lane: AnyLane) -> bool:
     """Return whether the lane's first job could start on a free worker."""
-    head, held_from = lane.head(), ready.held_from or HELD_BY_NOBODY
+    head, held_from = lane.head(), ready.held_from_priority or HELD_BY_NOBODY
     return head is not None and head[0] < held_from and ready.waits(lane) > 0
 
 
 def most_free(groups: Sequence[Group], wanted: int) -> list[Pool]:
     """Return up to `wanted` pools that together hold the `wanted` workers with the most credit."""
     if len(groups) == 1:
-        return [pool for _, _, pool in groups[0].most_free(wanted)]
-    places = chain.from_iterable(group.most_free(wanted) for group in groups)
+        return [pool for _, _, pool in groups[0].worker_with_most_credit(wanted)]
+    places = chain.from_iterable(group.worker_with_most_credit(wanted) for group in groups)
     return [pool for _, _, pool in nsmallest(wanted, places, key=lambda place: place[0])]
 
 
@@ -444,7 +444,7 @@ class Capacity:
         some, _ = self._free_pools(lane, 1, is_preemptible)
         return _most_free(some)[0] if some and not some[0].is_last else None
 
-    def most_free(self, lane: tuple[str, str]) -> Session | None:
+    def worker_with_most_credit(self, lane: tuple[str, str]) -> Session | None:
         """Return the worker that `choose_recipients` would choose for one job of this lane."""
         pools = self._pools_serving(lane) if self.many is None else ()
         if len(pools) == 1:

@@ -15,7 +15,7 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.dispatch.assignment_delivery import RETRY_S, Delivery
 from cluster.actors.dispatch.available_worker_index import Share
-from cluster.actors.dispatch.divide_jobs_among_workers import LIMITED_AT_ONCE, share_out
+from cluster.actors.dispatch.divide_jobs_among_workers import LIMITED_AT_ONCE, divide_jobs
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.poison_job_quarantine import Quarantine
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
@@ -44,7 +44,7 @@ SHARES_MAX = 500  # Workers served before yielding to the event loop.
 TAKEN_AT_ONCE = 2_000  # Jobs taken before yielding to the event loop.
 ASSIGNING_MAX = 4_000  # Assignments in flight. Further jobs stay in their queues, in order.
 ASSIGNING_JOBS_MAX = 10_000  # Jobs in those assignments, whose results may all arrive at once.
-GIVEN_AT_ONCE = 1_000  # Jobs sent to workers before yielding to the event loop.
+DELIVERED_AT_ONCE = 1_000  # Jobs sent to workers before yielding to the event loop.
 RECHECK_MS = 1_000  # How often to check again while an overload holds jobs back.
 
 
@@ -62,16 +62,17 @@ class Dispatcher(Actor):
         self._proposer = proposer
         self._registry = registry
         self._ready = ready
-        self._room = Headroom(lambda: raft.state, lambda: raft.now_ms)
-        ready.watch(raft.state, self._room)
+        self._headroom = Headroom(lambda: raft.state, lambda: raft.now_ms)
+        ready.watch(raft.state, self._headroom)
         self._placement = Placement(raft, registry, ready)
         self._affinity = Affinity(raft, registry, ready)
         self._quarantine = Quarantine(raft, registry, ready, self._placement)
-        self._opening: asyncio.TimerHandle | None = None  # The next timed wake-up.
+        self._wake_timer: asyncio.TimerHandle | None = None  # The next timed wake-up.
         self._lost_track = False  # Set when it is unknown whether taken jobs were assigned.
         self._in_flight = 0  # Unanswered assignments and follow-up tasks.
         self._jobs_in_flight = 0
-        self._answers: deque[tuple[list[Share], Result]] = deque()  # Results not yet processed.
+        # Results not yet processed.
+        self._queued_results: deque[tuple[list[Share], Result]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
         self._held_back = False  # A round ended early because too many assignments were in flight.
         self.delivery = Delivery(raft, proposer, registry, self._spawn, self._wake_later)
@@ -85,7 +86,7 @@ class Dispatcher(Actor):
     @property
     def assigned_total(self) -> int:
         """The number of jobs that were sent to workers."""
-        return self.delivery.total
+        return self.delivery.sent_total
 
     @property
     def is_idle(self) -> bool:
@@ -105,13 +106,13 @@ class Dispatcher(Actor):
         asyncio.get_running_loop().call_later(RETRY_S, self.wake)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
-        is_over = effects.jobs_finished or effects.jobs_retrying
+        have_jobs_ended = effects.jobs_finished or effects.jobs_retrying
         is_freed = (
             effects.workers_changed
             or effects.controls_changed
             or effects.limits_changed
             or effects.places_freed
-            or (is_over and self._is_short)
+            or (have_jobs_ended and self._waits_for_job_end)
         )
         if self._active and effects.workers_left:
             self._quarantine.note_lost_jobs(effects.jobs_ready)
@@ -119,9 +120,9 @@ class Dispatcher(Actor):
             self.wake()
 
     @property
-    def _is_short(self) -> bool:
+    def _waits_for_job_end(self) -> bool:
         """Whether any job is waiting for a running job to end."""
-        return self._room.is_short or self._placement.is_short or self._quarantine.is_trying
+        return self._headroom.is_short or self._placement.is_short or self._quarantine.is_trying
 
     @property
     def quarantined_ids(self) -> frozenset[int]:
@@ -133,7 +134,7 @@ class Dispatcher(Actor):
         if self._lost_track:
             self._ready.rebuild(self._raft.state)
             self._lost_track = False
-            self._room.forget()
+            self._headroom.forget()
             self._placement.forget()
             self._affinity.forget()
         self.wake()
@@ -144,32 +145,32 @@ class Dispatcher(Actor):
         self._proposer.overload.clear()
 
     async def receive(self, message: Any) -> None:
-        self._room.begin_round()
+        self._headroom.begin_round()
         is_overloaded = self._proposer.overload.stage > 0
-        self._ready.held_from = HELD_FROM if is_overloaded else None
+        self._ready.held_from_priority = HELD_FROM if is_overloaded else None
         try:
             self._ready.begin_round(self._raft.now_ms)
             await self._round()
             later_ms = self._raft.now_ms + RECHECK_MS if is_overloaded else 0
             opening = (
-                self._room.opens_ms, self._ready.opens_ms, self._placement.opens_ms,
+                self._headroom.opens_ms, self._ready.opens_ms, self._placement.opens_ms,
                 self._quarantine.opens_ms, later_ms,
             )  # fmt: skip
             if opening_times := [at for at in opening if at]:
                 self._wake_at(min(opening_times))
-            elif self._opening is not None:
+            elif self._wake_timer is not None:
                 self._wake_at(0)
         except Exception:  # The supervisor logs the error and restarts this actor.
             self._lost_track = True
             raise
 
     def _wake_at(self, opens_ms: int) -> None:
-        if self._opening is not None:
-            self._opening.cancel()
-            self._opening = None
+        if self._wake_timer is not None:
+            self._wake_timer.cancel()
+            self._wake_timer = None
         if opens_ms:
             delay_s = max(opens_ms - self._raft.now_ms, 0) / 1000
-            self._opening = asyncio.get_running_loop().call_later(delay_s, self.wake)
+            self._wake_timer = asyncio.get_running_loop().call_later(delay_s, self.wake)
 
     # -- choosing --------------------------------------------------------------------------------
 
@@ -177,26 +178,28 @@ class Dispatcher(Actor):
         """Repeat passes until no worker can take another job, because no wake-up comes for
         leftovers."""
         before = self._jobs_in_flight
-        taken_max = TAKEN_AT_ONCE if self._ready.room is None else LIMITED_AT_ONCE
+        taken_max = TAKEN_AT_ONCE if self._ready.headroom is None else LIMITED_AT_ONCE
         jobs_max = (
             ASSIGN_LOCKED_MAX if self._raft.state.tables.lock_queues.by_job else ASSIGN_JOBS_MAX
         )
         while self._in_flight < ASSIGNING_MAX and self._jobs_in_flight < ASSIGNING_JOBS_MAX:
-            alone = self._quarantine.share_out()
-            found = self._placement.share_out(jobs_max) if self._ready.has_placed else []
-            dealt = share_out(self._registry.capacity, self._ready, jobs_max, SHARES_MAX)
-            found += self._affinity.at_home(dealt) if self._ready.sticky else dealt
-            is_behind = self._placement.is_behind
-            if not (found or alone or is_behind):
+            trials = self._quarantine.start_trials()
+            found = self._placement.place_jobs(jobs_max) if self._ready.has_placed else []
+            divided = divide_jobs(self._registry.capacity, self._ready, jobs_max, SHARES_MAX)
+            found += (
+                self._affinity.route_to_home_workers(divided) if self._ready.sticky else divided
+            )
+            has_more_work = self._placement.has_more_work
+            if not (found or trials or has_more_work):
                 return
-            shares = alone + self._quarantine.separate_suspects(found)
-            if not shares and not is_behind:
+            shares = trials + self._quarantine.separate_suspects(found)
+            if not shares and not has_more_work:
                 # Only quarantined jobs were found. The next pass takes the jobs behind them.
                 continue
             bundles = _bundles(shares, jobs_max if self._raft.feature_level >= LEVEL else 0)
             if not all(list(map(self._assign, bundles))):
                 return  # A retry is already scheduled.
-            is_long = is_behind or len(shares) >= SHARES_MAX or self._quarantine.is_behind
+            is_long = has_more_work or len(shares) >= SHARES_MAX or self._quarantine.has_more_work
             if is_long or self._jobs_in_flight - before >= taken_max:
                 await asyncio.sleep(0)
                 before = self._jobs_in_flight
@@ -210,9 +213,9 @@ class Dispatcher(Actor):
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        self._assigned(1)
+        self._count_finished(1)
 
-    def _assigned(self, count: int, jobs: int = 0) -> None:
+    def _count_finished(self, count: int, jobs: int = 0) -> None:
         self._in_flight -= count
         self._jobs_in_flight -= jobs
         if (
@@ -233,70 +236,70 @@ class Dispatcher(Actor):
         try:
             self._proposer.propose_together([(_command(shares), callback)])
         except (NotLeader, Overloaded) as error:
-            self.missed(shares, error)
+            self.on_assignment_failed(shares, error)
             return False
         return True
 
     def on_assignment_result(self, shares: list[Share], result: Result) -> None:
         """Handle an assignment's result. With many jobs in flight, spread the work over several
         turns of the event loop."""
-        if self._jobs_in_flight <= GIVEN_AT_ONCE and not self._answers:
+        if self._jobs_in_flight <= DELIVERED_AT_ONCE and not self._queued_results:
             self._deliver_shares(shares, result)
             return
-        if not self._answers:
-            asyncio.get_running_loop().call_soon(self._give_some)
-        self._answers.append((shares, result))
+        if not self._queued_results:
+            asyncio.get_running_loop().call_soon(self._deliver_queued_results)
+        self._queued_results.append((shares, result))
 
-    def _give_some(self) -> None:
-        left = GIVEN_AT_ONCE
-        while self._answers and left > 0:
-            shares, result = self._answers[0]
+    def _deliver_queued_results(self) -> None:
+        left = DELIVERED_AT_ONCE
+        while self._queued_results and left > 0:
+            shares, result = self._queued_results[0]
             left -= _jobs_in(shares)
             self._deliver_shares(shares, result)
-            self._answers.popleft()
-        if self._answers:
-            asyncio.get_running_loop().call_soon(self._give_some)
+            self._queued_results.popleft()
+        if self._queued_results:
+            asyncio.get_running_loop().call_soon(self._deliver_queued_results)
 
     def _deliver_shares(self, shares: list[Share], result: Result) -> None:
-        self._settle(shares)
+        self._clear_in_flight(shares)
         if not isinstance(result, Settled):
-            self._take_back(shares)
+            self._requeue(shares)
         else:
             if result.refused:
-                self._take_back_left_over(shares, set(result.refused))
+                self._requeue_refused(shares, set(result.refused))
             for session, jobs in shares:
                 self.delivery.deliver(session, jobs, len(jobs))
-        self._assigned(len(shares), _jobs_in(shares))
+        self._count_finished(len(shares), _jobs_in(shares))
 
-    def missed(self, shares: list[Share], error: Exception) -> None:
+    def on_assignment_failed(self, shares: list[Share], error: Exception) -> None:
         """Handle an assignment that failed. This node may still be the leader, for example if it is
         only overloaded."""
         if isinstance(error, OutcomeUnknown):
             self._spawn(self._resolve_unknown(shares))
         else:
-            self._settle(shares)
-            self._take_back(shares)
-        self._assigned(len(shares), _jobs_in(shares))
+            self._clear_in_flight(shares)
+            self._requeue(shares)
+        self._count_finished(len(shares), _jobs_in(shares))
 
-    def _settle(self, shares: list[Share]) -> None:
+    def _clear_in_flight(self, shares: list[Share]) -> None:
         for _, jobs in shares:
             job_ids = ids_of(jobs)
-            self._ready.settle(job_ids)
-            self._placement.settle(job_ids)
-            self._quarantine.settle(job_ids)
+            self._ready.clear_in_flight(job_ids)
+            self._placement.clear_in_flight(job_ids)
+            self._quarantine.clear_in_flight(job_ids)
 
-    def _take_back(self, shares: list[Share]) -> None:
+    def _requeue(self, shares: list[Share]) -> None:
         """Put the jobs back after a failed assignment, so that any worker can take them."""
         for session, jobs in reversed(shares):
-            self._ready.give_back(rows_of(jobs, self._raft.state))
+            self._ready.requeue(rows_of(jobs, self._raft.state))
             session.refund(len(jobs))
         self._wake_later()
 
-    def _take_back_left_over(self, shares: list[Share], refused: set[int]) -> None:
+    def _requeue_refused(self, shares: list[Share], refused: set[int]) -> None:
         """Return refused jobs to their queues. `Delivery.deliver` refunds their credit."""
         for _, jobs in reversed(shares):
             some = [job for job in rows_of(jobs, self._raft.state) if job.id in refused]
-            self._ready.give_back([*filter(self._is_live, some)])
+            self._ready.requeue([*filter(self._is_live, some)])
 
     async def _resolve_unknown(self, shares: list[Share]) -> None:
         """Resolve an assignment with an unknown outcome.
@@ -306,10 +309,10 @@ class Dispatcher(Actor):
         """
         self._lost_track = True
         if await self.commit_barrier(shares[0].session):
-            self._settle(shares)
+            self._clear_in_flight(shares)
             for session, jobs in shares:
                 rows = rows_of(jobs, self._raft.state)
-                self._ready.give_back([*filter(self._is_live, rows)])
+                self._ready.requeue([*filter(self._is_live, rows)])
                 self.delivery.deliver(session, jobs, len(jobs))
 
     async def commit_barrier(self, session: Session) -> bool:
@@ -341,8 +344,8 @@ class _AssignmentCallback:
     def on_applied(self, result: Result) -> None:
         self._dispatcher.on_assignment_result(self._shares, result)
 
-    def failed(self, error: Exception) -> None:
-        self._dispatcher.missed(self._shares, error)
+    def on_failed(self, error: Exception) -> None:
+        self._dispatcher.on_assignment_failed(self._shares, error)
 
 
 def _bundles(shares: list[Share], jobs_max: int) -> Iterator[list[Share]]:

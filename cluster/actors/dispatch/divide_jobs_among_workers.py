@@ -36,7 +36,7 @@ class _WorkerPass:
         self._served: list[tuple[Session, Pool]] = []
         self._taken = 0  # jobs
         self._shares_max = shares_max
-        self._taken_max = TAKEN_AT_ONCE if ready.room is None else LIMITED_AT_ONCE
+        self._taken_max = TAKEN_AT_ONCE if ready.headroom is None else LIMITED_AT_ONCE
 
     def shares(self, jobs_max: int) -> list[Share]:
         if not self._pools:
@@ -134,7 +134,7 @@ def _reduce_evenly(takers: list[Recipient], count: int) -> list[Recipient]:
     return found
 
 
-def share_out(
+def divide_jobs(
     capacity: Capacity, ready: ReadyQueues, jobs_max: int, shares_max: int
 ) -> list[Share]:
     """Run one pass, and serve the workers with the most credit first. A share has at most

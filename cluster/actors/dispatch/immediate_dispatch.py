@@ -88,18 +88,18 @@ class ImmediateDispatch:
         one command per worker. The commands must directly follow the submissions in the entry."""
         if not (self.is_on and self._dispatcher.is_idle):
             return []
-        chosen: dict[Session, list[int]] = {}
+        positions_by_worker: dict[Session, list[int]] = {}
         reserved = 0
         for position, group in enumerate(groups):
             if (session := self._choose_worker(group, reserved)) is not None:
                 session.credit -= 1
                 reserved += 1
-                chosen.setdefault(session, []).append(position)
+                positions_by_worker.setdefault(session, []).append(position)
         proposals: list[Proposal] = []
-        for session, positions in chosen.items():
+        for session, positions in positions_by_worker.items():
             own_position = len(groups) + len(proposals)
-            distances = [own_position - each for each in positions]
-            command = AssignSubmitted(session.worker_id, distances)
+            offsets = [own_position - each for each in positions]
+            command = AssignSubmitted(session.worker_id, offsets)
             proposals.append((command, _AssignmentCallback(self, session, len(positions))))
         return proposals
 
@@ -107,7 +107,7 @@ class ImmediateDispatch:
         """Do what `assign_groups` does, for the child jobs that an `AdvanceFunctions` command
         creates."""
         proposals: list[Proposal] = []
-        if not (self.is_on and self._dispatcher.is_idle) or self._ready.room is not None:
+        if not (self.is_on and self._dispatcher.is_idle) or self._ready.headroom is not None:
             return proposals
         for session, share in (
             recipient for group in groups for recipient in self._choose_workers(group)
@@ -141,7 +141,7 @@ class ImmediateDispatch:
         if (
             not watched
             or not (self.is_on and self._dispatcher.is_idle)
-            or self._ready.room is not None
+            or self._ready.headroom is not None
         ):
             return proposals
         if self._registry.capacity.is_mixed:
@@ -162,12 +162,10 @@ class ImmediateDispatch:
         """Return the worker for a single job. `reserved` jobs have been given a worker already, and
         are not counted in `in_flight` yet."""
         queue, name, capacity = group.spec.queue, group.spec.name, self._registry.capacity
-        if group.waits or not self._ready.starts_at_once(
-            queue, name, self.in_flight + reserved + 1
-        ):
+        if group.waits or not self._ready.can_start_now(queue, name, self.in_flight + reserved + 1):
             return None
         if not capacity.is_mixed:
-            return capacity.most_free((queue, name))
+            return capacity.worker_with_most_credit((queue, name))
         recipients = capacity.choose_recipients(
             queue, name, 1, 1, 1, capacity.preemption_costs.prefer_new(group)
         )
@@ -178,7 +176,7 @@ class ImmediateDispatch:
         line."""
         queue, name = group.spec.queue, group.spec.name
         count, capacity = len(group.payloads), self._registry.capacity
-        if group.waits or not self._ready.starts_at_once(queue, name, self.in_flight + count):
+        if group.waits or not self._ready.can_start_now(queue, name, self.in_flight + count):
             return []
         prefers_preemptible = (
             capacity.preemption_costs.prefer_new(group) if capacity.is_mixed else None
@@ -194,8 +192,10 @@ class ImmediateDispatch:
         job_ids = result.job_ids if isinstance(result, AssignedIds) else []
         delivery = self._dispatcher.delivery
         if len(job_ids) >= TOGETHER_MIN:
-            run = range(job_ids[0], job_ids[-1] + 1)
-            if [*run] == job_ids and delivery.try_deliver_ranges(session, [run], reserved):
+            id_range = range(job_ids[0], job_ids[-1] + 1)
+            if [*id_range] == job_ids and delivery.try_deliver_ranges(
+                session, [id_range], reserved
+            ):
                 return
         state = self._raft.state
         found = state.tables.jobs.rows_of(job_ids)
@@ -244,6 +244,6 @@ class _AssignmentCallback:
         self._immediate.in_flight -= self._reserved
         self._immediate.deliver_assigned(self._session, self._reserved, result)
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self._immediate.in_flight -= self._reserved
         self._immediate.on_assignment_failed(self._session, self._reserved, error)

@@ -27,7 +27,7 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     AnyLane,
     LaneHeaps,
     Place,
-    room_of,
+    headroom_of,
 )
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.sticky_routing import sticky_value
@@ -73,7 +73,7 @@ def _no_preference(session: Session) -> int:
 
 class Placement:
     """Matches jobs with requirements to workers. `opens_ms` is when the next lane qualifies for a
-    reserved worker, or 0. `is_behind` means that the last pass ran out of its budget."""
+    reserved worker, or 0. `has_more_work` means that the last pass ran out of its budget."""
 
     def __init__(self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues) -> None:
         self._raft = raft
@@ -81,7 +81,7 @@ class Placement:
         self._ready = ready
         self._given: dict[int, tuple[int, Wants]] = {}  # Assignments in flight, by job id.
         self._in_flight = ResourceReservations()
-        self._kept = ReservedWorkers(raft, registry, self._may_start)
+        self._reserved_workers = ReservedWorkers(raft, registry, self._may_start)
         self._awake: dict[LaneKey, dict[KeyedLane, CandidateSessions]] = {}  # Lanes to examine.
         self._resting = ParkedLanes()
         self._numbers = count()  # Rotates the order of equally good workers.
@@ -93,11 +93,11 @@ class Placement:
             DemandKey, Amounts
         ] = {}  # Demands that no worker could meet in this pass.
         self._budget = 0
-        self.is_behind = False
+        self.has_more_work = False
 
     @property
     def opens_ms(self) -> int:
-        return self._kept.opens_ms
+        return self._reserved_workers.opens_ms
 
     @property
     def is_short(self) -> bool:
@@ -117,37 +117,38 @@ class Placement:
 
     def pause(self) -> None:
         """Stop tracking changes. The next pass starts from scratch."""
-        self._kept.forget()
+        self._reserved_workers.forget()
         self._ready.placed_news = self._registry.capacity.news = None
         self._tables.job_keys.reservations.freed = None
 
-    def settle(self, job_ids: Iterable[int]) -> None:
+    def clear_in_flight(self, job_ids: Iterable[int]) -> None:
         """Drop the in-flight records of these jobs, whose outcome the state now shows."""
         for job_id in job_ids if self._given else ():
             if (given := self._given.pop(job_id, None)) is not None:
                 self._in_flight.reserve(*given, -1)
                 self._changed.add(given[0])
 
-    def share_out(self, jobs_max: int) -> list[Share]:
-        """Run one pass. If it returns no share and `is_behind` is False, no job can be placed."""
-        self._budget, self.is_behind = CHECKS_AT_ONCE, False
+    def place_jobs(self, jobs_max: int) -> list[Share]:
+        """Run one pass. If it returns no share and `has_more_work` is False, no job can be
+        placed."""
+        self._budget, self.has_more_work = CHECKS_AT_ONCE, False
         self._failed.clear()
         self._collect_changes()
         shares: list[Share] = []
         for _, lane, among in sorted(self._first(), key=itemgetter(0)):
             if self._budget <= 0:
-                self.is_behind = True
+                self.has_more_work = True
                 break
             given = self._serve(lane, among, jobs_max)
             shares += given
             if not given and not self._is_held(lane.key):
                 self._park_lane(lane)
-        self._kept.keep_one(self._resting)
+        self._reserved_workers.keep_one(self._resting)
         self._news.update((each, at) for each, at in self._later.items() if each.credit > 0)
         self._later.clear()
-        self.is_behind |= bool(self._news)
+        self.has_more_work |= bool(self._news)
         # In that case only the next round can find more.
-        self.is_behind &= not self._ready.is_behind
+        self.has_more_work &= not self._ready.has_more_work
         return shares
 
     # -- who is looked at ------------------------------------------------------------------------
@@ -157,17 +158,17 @@ class Placement:
         reservations, capacity = self._tables.job_keys.reservations, self._registry.capacity
         lanes, news, freed = self._ready.placed_news, capacity.news, reservations.freed
         self._ready.placed_news, capacity.news, reservations.freed = {}, {}, set()
-        self._kept.review()
+        self._reserved_workers.review()
         if lanes is None or news is None or freed is None:  # Tracking was off, so start over.
             self._awake, self._resting = {}, ParkedLanes()
-            self._kept.forget()
+            self._reserved_workers.forget()
             lanes, news, freed = dict.fromkeys(self._ready.all_placed()), {}, set()
         for lane in lanes:
             self._resting.drop(lane)
             self._awake.setdefault(lane.key, {})[lane] = None
-        freed |= self._changed | self._kept.freed
+        freed |= self._changed | self._reserved_workers.freed
         self._changed.clear()
-        self._kept.freed.clear()
+        self._reserved_workers.freed.clear()
         known = self._registry.sessions
         self._news.update(news)
         self._news.update((known[each], None) for each in freed if each in known)
@@ -183,7 +184,7 @@ class Placement:
         if row is None or pool is None:
             return
         wanted, left, held = session.credit, dict[str, int](), dict[LaneKey, bool]()
-        held_from = self._ready.held_from or HELD_BY_NOBODY
+        held_from = self._ready.held_from_priority or HELD_BY_NOBODY
         for seen, place in enumerate(self._resting.of(pool, row.spec.labels, after), 1):
             if wanted <= 0 or self._budget <= 0:
                 self._later[session] = after
@@ -193,7 +194,7 @@ class Placement:
             assert lane.wants is not None
             for name, amount in lane.wants.resources:
                 if name not in left:
-                    left[name] = self._left(session.worker_id, row.spec.labels, name)
+                    left[name] = self._unused_amount(session.worker_id, row.spec.labels, name)
                 if left[name] < amount:
                     break
             else:
@@ -208,34 +209,34 @@ class Placement:
 
     def _first(self) -> Iterator[tuple[HeadKey, KeyedLane, CandidateSessions]]:
         """Yield the awake lanes that can start a job now, each with its first job's sort key."""
-        held_from = self._ready.held_from or HELD_BY_NOBODY
+        held_from = self._ready.held_from_priority or HELD_BY_NOBODY
         # In an overload, held-back lanes stay awake and must not use up the budget.
         left = LANES_AT_ONCE if held_from == HELD_BY_NOBODY else COUNT_MAX
         for key, lanes in list(self._awake.items()):
             if self._is_held(key):
                 continue
             if left <= 0:
-                self.is_behind = True
+                self.has_more_work = True
                 break
             some = [*islice(lanes.items(), left)]
             left -= len(some)
-            self.is_behind |= len(some) < len(lanes)
+            self.has_more_work |= len(some) < len(lanes)
             for lane, among in some:
                 head = lane.head()
                 if head is not None and head[0] < held_from:
                     yield head, lane, among
-                elif head is None and not self._ready.is_behind:
+                elif head is None and not self._ready.has_more_work:
                     self._sleep(lane)  # The lane reports when it has a job that can start.
                     self._resting.drop(lane)
 
     def _is_held(self, key: LaneKey) -> bool:
         """Return whether a pause or limit blocks all jobs of this queue and task."""
-        room = self._ready.room
+        room = self._ready.headroom
         return not self._ready.may_start(*key) or (room is not None and not room.of(key))
 
     def _may_start(self, lane: KeyedLane) -> bool:
         """Return whether the lane's first job could start on a free worker."""
-        head, held_from = lane.head(), self._ready.held_from or HELD_BY_NOBODY
+        head, held_from = lane.head(), self._ready.held_from_priority or HELD_BY_NOBODY
         return head is not None and head[0] < held_from and not self._is_held(lane.key)
 
     def _sleep(self, lane: KeyedLane) -> None:
@@ -257,7 +258,7 @@ class Placement:
             )
             self._resting.add(lane, head, rare)
         if wants.resources:
-            self._kept.wait(lane)
+            self._reserved_workers.wait(lane)
 
     # -- who takes it ----------------------------------------------------------------------------
 
@@ -334,7 +335,7 @@ class Placement:
         if (
             among is None
             and failed is not None
-            and not self._kept
+            and not self._reserved_workers
             and covers(wants.resources, failed)
         ):
             return found  # An equal or smaller demand has already failed.
@@ -349,7 +350,7 @@ class Placement:
             row = workers.get(session.worker_id)
             if row is None or not meets_requirements(row.spec.labels, wants):
                 continue
-            if self._jobs_that_fit(session, wants) > 0 and self._kept.may_use(
+            if self._jobs_that_fit(session, wants) > 0 and self._reserved_workers.may_use(
                 session.worker_id, lane, wants
             ):
                 found.append(session)
@@ -420,12 +421,12 @@ class Placement:
     def _first_plain(self, plain: LaneHeaps, lane: KeyedLane) -> Place | None:
         """Return the first plain job that may start. Priorities count only within the lane's
         tenant, or within its queue if queues have weights."""
-        room, fair_share = self._ready.room, self._ready.fair_share
+        room, fair_share = self._ready.headroom, self._ready.fair_share
         group = fair_share.group_of(lane.queue) if fair_share is not None else ALL
         if not plain.has_group(group):
             return None
         while (first := plain.first(group)) is not None:
-            if room is None or room_of(room, first[2]):
+            if room is None or headroom_of(room, first[2]):
                 break
             plain.take_first(group, 0)  # sets the lane aside until its limit has room again
         return first
@@ -476,13 +477,13 @@ class Placement:
         worker_id = session.worker_id
         labels = self._tables.workers[worker_id].spec.labels
         rooms = (
-            self._left(worker_id, labels, name) // amount
+            self._unused_amount(worker_id, labels, name) // amount
             for name, amount in wants.resources
             if amount
         )
         return max(min(rooms, default=COUNT_MAX), 0)
 
-    def _left(self, worker_id: int, labels: Mapping[str, str], name: str) -> int:
+    def _unused_amount(self, worker_id: int, labels: Mapping[str, str], name: str) -> int:
         """Return the worker's unused amount of a resource."""
         reserved = self._tables.job_keys.reservations.reserved_amount(worker_id, name)
         return (
@@ -492,7 +493,7 @@ class Placement:
         )
 
     def _reserve_for_jobs(self, worker_id: int, wants: Wants, jobs: Sequence[Job]) -> None:
-        self._kept.let_go(worker_id)
+        self._reserved_workers.end_reservation(worker_id)
         self._budget -= CHECKS_FOR_SHARE
         for job in jobs:
             self._given[job.id] = worker_id, wants
@@ -584,39 +585,39 @@ class ReservedWorkers:
         self._raft = raft
         self._registry = registry
         self._may_start = may_start
-        self._kept: dict[int, Reservation] = {}
+        self._reservations: dict[int, Reservation] = {}
         self._queued: dict[KeyedLane, None] = {}  # The lanes in the heap below.
         # By the time at which each qualifies.
         self._due_heap: list[tuple[int, int, KeyedLane]] = []
         self._numbers = count()  # Breaks ties, because lanes are not comparable.
-        self._misses, self._again_ms = 0, 0  # Counts failed reservations.
+        self._misses, self._retry_at_ms = 0, 0  # Counts failed reservations.
         self.freed: set[int] = set()
         self.opens_ms = 0
 
     def __bool__(self) -> bool:
-        return bool(self._kept)
+        return bool(self._reservations)
 
     def forget(self) -> None:
-        self._kept.clear()
+        self._reservations.clear()
         self._queued.clear()
         self._due_heap.clear()
 
     def review(self) -> None:
         """End reservations whose worker has left or whose lane cannot start a job."""
-        for worker_id, kept in list(self._kept.items()):
+        for worker_id, kept in list(self._reservations.items()):
             if worker_id not in self._registry.sessions or not self._may_start(kept.lane):
-                self.let_go(worker_id)
+                self.end_reservation(worker_id)
                 self.wait(kept.lane, AGAIN_MS)
 
     def may_use(self, worker_id: int, lane: KeyedLane, wants: Wants) -> bool:
-        kept = self._kept.get(worker_id)
+        kept = self._reservations.get(worker_id)
         if kept is None or kept.lane is lane or not wants.resources:
             return True
         return self._raft.now_ms + lane.next_timeout_ms() <= kept.free_ms
 
-    def let_go(self, worker_id: int) -> None:
+    def end_reservation(self, worker_id: int) -> None:
         """End the worker's reservation, if it has one."""
-        kept = self._kept.pop(worker_id, None)
+        kept = self._reservations.pop(worker_id, None)
         if kept is not None:
             self.freed.add(worker_id)
             self._misses = 0
@@ -632,12 +633,12 @@ class ReservedWorkers:
         """Reserve a worker for one lane whose first job has waited too long. This scans all
         workers, so each pass tries only one lane."""
         now_ms = self._raft.now_ms
-        if self._misses >= MISSES_MAX and now_ms >= self._again_ms:
+        if self._misses >= MISSES_MAX and now_ms >= self._retry_at_ms:
             self._misses = 0
         while self._misses < MISSES_MAX and self._due_heap and self._due_heap[0][0] <= now_ms:
             lane = heappop(self._due_heap)[2]
             del self._queued[lane]
-            if lane not in resting or any(k.lane is lane for k in self._kept.values()):
+            if lane not in resting or any(k.lane is lane for k in self._reservations.values()):
                 continue  # The lane is queued again when it is next parked.
             if not self._may_start(lane):
                 self.wait(lane, AGAIN_MS)
@@ -645,11 +646,11 @@ class ReservedWorkers:
             if not self._keep(lane):
                 self.wait(lane)
                 self._misses += 1
-                self._again_ms = now_ms + AGAIN_MS
+                self._retry_at_ms = now_ms + AGAIN_MS
             break
         self.opens_ms = self._due_heap[0][0] if self._due_heap else 0
         if self.opens_ms and self._misses >= MISSES_MAX:
-            self.opens_ms = max(self.opens_ms, self._again_ms)
+            self.opens_ms = max(self.opens_ms, self._retry_at_ms)
 
     def _keep(self, lane: KeyedLane) -> bool:
         tables, wants, now_ms = self._raft.state.tables, lane.wants, self._raft.now_ms
@@ -658,12 +659,17 @@ class ReservedWorkers:
         best: tuple[int, int] | None = None
         for worker_id in list(self._registry.sessions if some is None else some):
             session, row = self._registry.sessions.get(worker_id), tables.workers.get(worker_id)
-            if row is None or session is None or session.pool is None or worker_id in self._kept:
+            if (
+                row is None
+                or session is None
+                or session.pool is None
+                or worker_id in self._reservations
+            ):
                 continue
             if not session.pool.serves(*lane.key) or not meets_requirements(row.spec.labels, wants):
                 continue
             ends = [
-                job.started_ms + job.kind.spec.timeout_ms
+                job.started_ms + job.spec_row.spec.timeout_ms
                 for job_id in row.running
                 if tables.job_keys.wants(job_id) and (job := tables.jobs.row(job_id)) is not None
             ]
@@ -671,5 +677,5 @@ class ReservedWorkers:
             if best is None or free_ms < best[0]:
                 best = free_ms, worker_id
         if best is not None:
-            self._kept[best[1]] = Reservation(lane, best[0])
+            self._reservations[best[1]] = Reservation(lane, best[0])
         return best is not None

@@ -71,7 +71,7 @@ class Quarantine:
         self.opens_ms = 0
 
     @property
-    def is_behind(self) -> bool:
+    def has_more_work(self) -> bool:
         """Whether some jobs of lost workers have not been examined yet."""
         return bool(self._returned)
 
@@ -90,16 +90,16 @@ class Quarantine:
         self._returned.clear()
         for session in list(self._trials):
             self._release(session)
-        self._give_back()
+        self._requeue_all()
         self._exempt.clear()
         self._harmless.clear()
 
-    def _give_back(self) -> None:
+    def _requeue_all(self) -> None:
         waiting, self._waiting = self._waiting, {}
         taken, self._taken = self._taken, set()
         back = [job for job in waiting.values() if job.id in taken]
-        self._ready.settle([job.id for job in back])
-        self._ready.give_back([job for job in back if self._is_ready(job)])
+        self._ready.clear_in_flight([job.id for job in back])
+        self._ready.requeue([job for job in back if self._is_ready(job)])
 
     def note_lost_jobs(self, entries: Iterable[JobEntry]) -> None:
         """Note the jobs of a lost worker, so that suspects are found before they are dispatched. A
@@ -125,20 +125,20 @@ class Quarantine:
                 others.append(Share(session, jobs))
                 continue
             rest = [job for job in jobs if job.id not in aside]
-            self._placement.settle([job.id for job in jobs])
+            self._placement.clear_in_flight([job.id for job in jobs])
             session.credit += len(jobs)
             going = [trial for trial in self._trials.values() if trial.has_begun]
             begun = {trial.job.id for trial in going if not trial.is_decided}
             suspects = [job for job in aside.values() if job.id not in begun]
             self._waiting.update((job.id, job) for job in suspects)
             self._taken.update(job.id for job in suspects)
-            if suspects and self._has_room() and not self._runs_at(session):
+            if suspects and self._may_start_trial() and not self._runs_at(session):
                 self._keep(session, suspects[0])
-            self._ready.settle([job.id for job in rest])
-            self._ready.give_back(rest)
+            self._ready.clear_in_flight([job.id for job in rest])
+            self._ready.requeue(rest)
         return others
 
-    def settle(self, job_ids: Sequence[int]) -> None:
+    def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Record that the state now shows the outcome of these assignments."""
         if self._trials:
             ids = {*job_ids}
@@ -151,7 +151,7 @@ class Quarantine:
             return False
         return is_suspect(job)
 
-    def share_out(self) -> list[Share]:
+    def start_trials(self) -> list[Share]:
         """Update the trials, and return the suspects that start now."""
         self.opens_ms = 0
         if self._returned:
@@ -177,7 +177,7 @@ class Quarantine:
         del self._waiting[job.id]
         if job.id in self._taken:
             self._taken.discard(job.id)
-            self._ready.settle([job.id])
+            self._ready.clear_in_flight([job.id])
 
     # -- who waits -------------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class Quarantine:
         object."""
         return job.state == lifecycle.READY and self._raft.state.tables.jobs.row(job.id) is job
 
-    def _has_room(self) -> bool:
+    def _may_start_trial(self) -> bool:
         return len(self._trials) < max(len(self._registry.sessions) // 2, 1)
 
     def _choose(self) -> None:
@@ -194,9 +194,9 @@ class Quarantine:
         kept = {trial.job.id: session for session, trial in self._trials.items()}
         for job in sorted(self._waiting.values(), key=lambda job: not was_lost_before(job)):
             old = kept.get(job.id)
-            if not self._may_start(job) or (old is None and not self._has_room()):
+            if not self._may_start(job) or (old is None and not self._may_start_trial()):
                 continue
-            free = self._registry.capacity.free_for(*job.kind.lane)
+            free = self._registry.capacity.free_for(*job.spec_row.lane)
             able = [session for session in free if self._suits(session, job)]
             best = min(able, key=lambda session: len(self._runs_at(session)), default=None)
             if best is None or (old is not None and self._runs_at(best)):
@@ -210,12 +210,12 @@ class Quarantine:
     def _may_start(self, job: Job) -> bool:
         """Return whether the suspect may start. A job under a limit must first have been taken from
         its queue, which checks the limit."""
-        lane, room = job.kind.lane, self._ready.room
+        lane, room = job.spec_row.lane, self._ready.headroom
         is_limited = room is not None and bool(room.limits(lane))
         has_keys = job.id in self._raft.state.tables.job_keys.jobs
         is_free = job.id in self._taken or not (is_limited or has_keys)
-        held_from = self._ready.held_from
-        if held_from is not None and job.kind.spec.priority >= held_from:
+        held_from = self._ready.held_from_priority
+        if held_from is not None and job.spec_row.spec.priority >= held_from:
             return False
         return is_free and self._ready.may_start(*lane)
 
@@ -305,7 +305,7 @@ class Quarantine:
     def _exempt_all(self) -> None:
         """Let all waiting suspects start together with other jobs."""
         self._exempt = set(self._waiting)
-        self._give_back()
+        self._requeue_all()
 
     def _is_over(self, session: Session, trial: SuspectReservation) -> bool:
         if self._registry.sessions.get(session.worker_id) is not session:

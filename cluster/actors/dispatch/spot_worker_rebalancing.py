@@ -73,9 +73,9 @@ class PreemptionCosts:
         return prefers_preemptible(self.of(job))
 
     def of(self, job: Job) -> float:
-        spec, extra = job.kind.spec, job.extra
+        spec, extra = job.spec_row.spec, job.extra
         return PreemptionCost(
-            self._usual_s(job.kind.lane),
+            self._usual_s(job.spec_row.lane),
             spec.priority,
             spec.max_retries - job.failures,
             extra is not None and extra.deadline_ms > 0,
@@ -93,7 +93,7 @@ class PreemptionCosts:
     def _is_awaited(self, job_id: int) -> bool:
         if self._state is None or not self.any_awaited:
             return False
-        return bool(self._state().tables.dependents.behind(job_id))
+        return bool(self._state().tables.dependents.queued_behind(job_id))
 
 
 class PreemptibleRebalancer:
@@ -144,12 +144,12 @@ class PreemptibleRebalancer:
         costs, known = self._capacity.preemption_costs, dict[int, float]()
         any_awaited = costs.any_awaited
         for job in jobs:
-            if job.kind.spec.queue in self._sticky:
+            if job.spec_row.spec.queue in self._sticky:
                 continue
             if job.extra is not None or job.failures or any_awaited:
                 yield _CostedAssignment(costs.of(job), session, job)
                 continue
-            kind = id(job.kind)  # Jobs with the same spec share this object.
+            kind = id(job.spec_row)  # Jobs with the same spec share this object.
             if kind not in known:
                 known[kind] = costs.of(job)
             yield _CostedAssignment(known[kind], session, job)
@@ -157,7 +157,7 @@ class PreemptibleRebalancer:
     def _move(self, given: _CostedAssignment, *, is_preemptible: bool) -> bool:
         """Move a job to a free slot on a preemptible or stable worker. Return whether there was
         one."""
-        lane = given.job.kind.lane
+        lane = given.job.spec_row.lane
         if lane in self._full[is_preemptible]:
             return False
         session = self._capacity.first_free(lane, is_preemptible=is_preemptible)
@@ -190,4 +190,4 @@ class _CostedAssignment(NamedTuple):
 
 
 def _serves(session: Session, job: Job) -> bool:
-    return session.pool is not None and session.pool.serves(*job.kind.lane)
+    return session.pool is not None and session.pool.serves(*job.spec_row.lane)

@@ -56,14 +56,14 @@ class Affinity:
         found = self._registry.capacity.nearest_workers(lane, value, sessions.values())
         return [sessions[worker_id] for worker_id in found]
 
-    def at_home(self, shares: Sequence[Share]) -> list[Share]:
+    def route_to_home_workers(self, shares: Sequence[Share]) -> list[Share]:
         """Rearrange the shares so that jobs go to their home workers. The job count stays the
         same."""
         lanes: dict[LaneKey, list[tuple[Session, Job]]] = {}
         dealt: dict[Session, list[Job]] = {}
         for session, jobs in shares:
             for job in jobs:
-                if (lane := job.kind.lane)[0] in self._ready.sticky:
+                if (lane := job.spec_row.lane)[0] in self._ready.sticky:
                     lanes.setdefault(lane, []).append((session, job))
                 else:
                     dealt.setdefault(session, []).append(job)
@@ -90,7 +90,7 @@ class Affinity:
             else:
                 away.append((near, job))
         if away:
-            yield from self._let_ahead(lane, away)
+            yield from self._overtake(lane, away)
         for near, job in away:
             while slots[-1].credit <= 0:
                 slots.pop()
@@ -98,7 +98,7 @@ class Affinity:
             session.credit -= 1
             yield session, job
 
-    def _let_ahead(
+    def _overtake(
         self, lane: LaneKey, away: list[tuple[PreferredSessions, Job]]
     ) -> Iterator[tuple[Session, Job]]:
         """Yield waiting jobs whose home has a free slot. Each replaces a job in `away`, which goes
@@ -106,20 +106,20 @@ class Affinity:
         now_ms, passed = self._raft.now_ms, self._passed
         while passed and now_ms - passed[first := next(iter(passed))] > PASSED_KEPT_MS:
             del passed[first]
-        priority = away[-1][1].kind.spec.priority
+        priority = away[-1][1].spec_row.spec.priority
         patient = [
             place
             for place, (near, job) in enumerate(away)
             if near
-            and job.kind.spec.priority == priority
+            and job.spec_row.spec.priority == priority
             and now_ms - passed.get(job.id, now_ms) < OVERTAKE_MS
         ]
         back: list[Job] = []
         waiting: list[Job] = []
         ahead_of = 0  # How many of the jobs in `back` were overtaken.
-        for job in self._behind(lane, patient):
+        for job in self._take_overtakers(lane, patient):
             near = self._preferred_workers(lane, job.id) if patient else []
-            if near and near[0].credit > 0 and job.kind.spec.priority == priority:
+            if near and near[0].credit > 0 and job.spec_row.spec.priority == priority:
                 near[0].credit -= 1
                 waiting.append(away.pop(patient.pop())[1])
                 ahead_of = len(back)
@@ -128,9 +128,9 @@ class Affinity:
                 back.append(job)
         for job in (*waiting, *back[:ahead_of]):
             passed.setdefault(job.id, now_ms)
-        self._give_back([*reversed(waiting), *back])
+        self._requeue([*reversed(waiting), *back])
 
-    def _behind(self, lane: LaneKey, patient: list[int]) -> Iterator[Job]:
+    def _take_overtakers(self, lane: LaneKey, patient: list[int]) -> Iterator[Job]:
         """Take further jobs from the lane while `patient` still lists jobs that can be
         overtaken."""
         members, _ = self._registry.capacity.serving(*lane)
@@ -139,8 +139,8 @@ class Affinity:
             yield from self._ready.take_keyed(lane, min(left, SEEN_AT_ONCE))
             left -= SEEN_AT_ONCE
 
-    def _give_back(self, jobs: Iterable[Job]) -> None:
+    def _requeue(self, jobs: Iterable[Job]) -> None:
         """Return jobs to the queue in reverse order, because each is put at the front."""
         ordered = [*jobs]
-        self._ready.settle([job.id for job in ordered])
-        self._ready.give_back(ordered[::-1])
+        self._ready.clear_in_flight([job.id for job in ordered])
+        self._ready.requeue(ordered[::-1])

@@ -174,7 +174,7 @@ class Fetcher(Actor):
     async def receive(self, message: Any) -> None:
         self._cancel_call()
         if self._history.lacks:
-            await self._history.exchange.forget_expired(self._history.kept_since_ms())
+            await self._history.exchange.forget_expired(self._history.retention_cutoff_ms())
         if not self._history.lacks:
             self.activity = "complete"
             return
@@ -238,7 +238,7 @@ class Fetcher(Actor):
     async def _fetch_range(self, base_url: str, start: LogPlace, last_index: int) -> int:
         """Fetch one contiguous range chunk by chunk. Return the number of chunks."""
         messages = damaged = busy = 0
-        since_ms = self._history.kept_since_ms()
+        since_ms = self._history.retention_cutoff_ms()
         self.activity = "fetching"
         while start.entry <= last_index:
             await self._pause()

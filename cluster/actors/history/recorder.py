@@ -47,7 +47,7 @@ class HistoryRecorder:
         raft.on_restored(self._on_restored)
         raft.before_truncation(self._before_truncation)
 
-    def settle(self) -> None:
+    def resume_after_snapshot(self) -> None:
         """Tell the history at which index the log continues after a snapshot, once that is
         known."""
         if self._restored_ms is not None and self._raft.applied_index:
@@ -56,7 +56,7 @@ class HistoryRecorder:
     def _on_restored(self, state: State) -> None:
         self._restored_ms = state.now_ms
         # The state is restored before consensus sets the snapshot's index.
-        asyncio.get_running_loop().call_soon(self.settle)
+        asyncio.get_running_loop().call_soon(self.resume_after_snapshot)
 
     def _skip_to(self, index: int) -> None:
         assert self._restored_ms is not None
@@ -98,7 +98,7 @@ class HistoryRecorder:
                 await self._history.erase(index, tenant, until_ms)
 
     async def _before_truncation(self, index: int) -> None:
-        self.settle()
+        self.resume_after_snapshot()
         await self._history.flushed(index)
 
     def _on_effects(self, effects: Effects, index: int) -> None:
@@ -107,8 +107,8 @@ class HistoryRecorder:
             self._skip_to(index - 1)
         if effects.functions_ended:  # Add these first, because they are written with their jobs.
             self._history.functions.add(effects.functions_ended, self._raft.state.now_ms)
-        for at, finished in rows_of_entry(effects, index):
-            self._history.add(at, finished)
+        for log_index, finished in rows_of_entry(effects, index):
+            self._history.add(log_index, finished)
         if effects.schedule_events:
             self._record_events(effects.schedule_events, index)
         if effects.workers_changed or effects.workers_left:

@@ -2,7 +2,7 @@
 
 Backups never block the log or its compaction. Failures are reported in the log file, in `/metrics`
 and as node warnings, and the next full backup closes any gap. A mount may hang, so all folder
-access runs in daemon threads (`apart`). Backups of an earlier cluster with the same name are never
+access runs in daemon threads. Backups of an earlier cluster with the same name are never
 touched.
 """
 
@@ -105,7 +105,7 @@ class BackupScheduler(Actor):
         self._moved_ms = self._began_ms  # When the folder last responded.
         self._has_listed = False  # Whether listing the full backups was attempted.
         # Until set, entries may be replays that an earlier process archived.
-        self._has_kept = False
+        self._has_archived = False
         self._gap_at = 0  # The last entry that is missing from the archived log.
         self._digest_before = raft.state.digest  # The digest before the first buffered entry.
         self._check_at = self._send_at = self._not_before = self._follow_at = 0.0
@@ -126,12 +126,12 @@ class BackupScheduler(Actor):
         self.newest_ms = 0
         if policy.keeps_log:
             raft.on_entry(self._note)
-            raft.on_restored(self._begin_behind)
+            raft.on_restored(self._start_from_snapshot)
 
-    def _begin_behind(self, state: State) -> None:
+    def _start_from_snapshot(self, state: State) -> None:
         """Take the starting digest from a restored snapshot, if no entry was buffered or archived
         yet."""
-        if not self._entries and not self._has_kept:
+        if not self._entries and not self._has_archived:
             self._digest_before = state.digest
 
     def _note(self, index: int, digest: int, entry: bytes) -> None:
@@ -140,7 +140,7 @@ class BackupScheduler(Actor):
         if self._entries_bytes > WAITING_BYTES_MAX:
             self.counts["log_entries_left_out"] += len(self._entries)
             self._entries, self._entries_bytes = [], 0
-            self._gap_at = index if self._has_kept else 0
+            self._gap_at = index if self._has_archived else 0
 
     def gauges(self) -> dict[str, float]:
         """Return the backup gauges for `/metrics`."""
@@ -330,7 +330,7 @@ class BackupScheduler(Actor):
         entries = self._entries
         self._entries, self._entries_bytes = [], 0
         try:
-            if not self._has_kept:
+            if not self._has_archived:
                 await self._detect_gap(backup_folder, entries[0][0])
             await run_in_daemon_thread(partial(self._log.append, entries))
         except OSError as error:
@@ -343,7 +343,7 @@ class BackupScheduler(Actor):
             self._entries_bytes = sum(len(entry) for _, _, entry in self._entries)
             return
         self._troubles.resolve("log")
-        self._has_kept = True
+        self._has_archived = True
         self.counts["log_entries_kept"] += len(entries)
 
     async def _detect_gap(self, backup_folder: BackupFolder, first: int) -> None:

@@ -17,7 +17,7 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.step_backpressure import NEW_FUNCTIONS_MARK, StepRoom
+from cluster.actors.step_backpressure import NEW_FUNCTIONS_MARK, StepCapacity
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.commands import PurgeDead
 from cluster.machine.durable.step_journal import Function
@@ -67,7 +67,7 @@ class DeadLetterPruner(Actor):
         self._failed_seen = failed
         for finished, _ in effects.jobs_finished.similar_runs():
             if finished.job.state == lifecycle.FAILED:
-                self._touched.add(finished.job.kind.spec.queue)
+                self._touched.add(finished.job.spec_row.spec.queue)
         self.tell("check")
 
     async def receive(self, message: Any) -> None:
@@ -186,12 +186,12 @@ class DeadStepPruner(Actor):
 
     name = "dead-steps"
 
-    def __init__(self, raft: RaftState, proposer: Proposer, room: StepRoom) -> None:
+    def __init__(self, raft: RaftState, proposer: Proposer, room: StepCapacity) -> None:
         super().__init__()
         self.purged_total = 0
         self._raft = raft
         self._proposer = proposer
-        self._room = room
+        self._step_capacity = room
         self._checked_ms = 0
         raft.on_effects(self._on_effects, "jobs_assigned")
 
@@ -204,7 +204,7 @@ class DeadStepPruner(Actor):
             self.tell("check")
 
     async def receive(self, message: Any) -> None:
-        if (fill := self._room.limit_fill()) < SCARCE_MARK:
+        if (fill := self._step_capacity.limit_fill()) < SCARCE_MARK:
             return
         limit_bytes = self._raft.state.tables.functions.size_bytes / fill
         while job_ids := self._surplus(DEAD_SHARE * limit_bytes):

@@ -27,11 +27,11 @@ class LeaderWatch:
     def __init__(
         self,
         raft: RaftState,
-        stood_s: Callable[[], float] = lambda: 0.0,
+        stall_seconds: Callable[[], float] = lambda: 0.0,
         election_min_ms: int = 300,
     ) -> None:
         self._raft = raft
-        self._stood_s = stood_s
+        self._stall_seconds = stall_seconds
         self._election_min_ms = election_min_ms
         self._since_s: float | None = None  # Since when there is no leader, in loop time.
         self._has_warned = False
@@ -72,7 +72,7 @@ class LeaderWatch:
         """Log a warning if a stalled event loop probably cost this node its leadership."""
         if self._raft.hands_over or self._raft.consensus.role is Role.LEADER:
             return
-        stood_ms = self._stood_s() * 1000
+        stood_ms = self._stall_seconds() * 1000
         if stood_ms >= self._election_min_ms * STALL_SHARE:
             log.warning(
                 "this node has lost leadership: its event loop stood still for %.0f ms, "

@@ -375,7 +375,7 @@ class Sealer:
         job = tables.jobs.get(job_id)
         if job is None and (letter := tables.dead.get(job_id)) is not None:
             job = letter.job
-        return None if job is None else job.kind.spec.queue
+        return None if job is None else job.spec_row.spec.queue
 
     def _queues(self, command: c.RetryJobs) -> list[str]:
         return [*{queue for job_id in command.job_ids if (queue := self._queue(job_id))}]

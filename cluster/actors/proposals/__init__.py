@@ -1,6 +1,5 @@
 """Gets commands into the Raft log, and returns their results to the callers.
 
-`Proposer` batches commands into log entries. `Submissions` merges small job submissions before
-that, and `Waiters` wakes requests that wait for a job to end. A proposal whose result is lost is
-always reported as `OutcomeUnknown`, never as failed.
-"""
+`Proposer` batches commands into log entries. `SubmissionBatcher` merges small job submissions
+before that, and `Waiters` wakes requests that wait for a job to end. A proposal whose result is
+lost is always reported as `OutcomeUnknown`, never as failed."""

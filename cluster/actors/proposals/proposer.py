@@ -59,7 +59,7 @@ class ResultCallback(Protocol):
     its assignment, and a `_MergedCompletions` for its result."""
 
     def on_applied(self, result: Result, /) -> None: ...
-    def failed(self, error: Exception, /) -> None:
+    def on_failed(self, error: Exception, /) -> None:
         """Handle a failed proposal. After NotLeader or Overloaded it is not in the log. After
         OutcomeUnknown it may be."""
 
@@ -76,7 +76,7 @@ class FutureCallback(Generic[T]):
         if not self.future.done():
             self.future.set_result(result)
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         if not self.future.done():
             self.future.set_exception(error)
             self.future.exception()  # Mark it as retrieved, in case the caller has stopped waiting.
@@ -94,7 +94,7 @@ class LazyProposals(Protocol):
     `_MergedCompletions`."""
 
     def build(self) -> Sequence[Proposal]: ...
-    def failed(self, error: Exception, /) -> None:
+    def on_failed(self, error: Exception, /) -> None:
         """Report that the commands were dropped before they were built."""
 
 
@@ -124,9 +124,9 @@ class Proposer:
         self._scheduled_entry: asyncio.Handle | None = None
         self._last_entry_at = 0.0
         self._tick_wanted = False
-        self._delay = CommitDelay()
+        self._commit_delay = CommitDelay()
         self._last_commit = 0.0
-        self._expiry: asyncio.TimerHandle | None = None
+        self._expiry_timer: asyncio.TimerHandle | None = None
         self.batches_total = 0
         # The number of the latest committed batch, counted like `batches_total`.
         self.committed_batch = 0
@@ -187,9 +187,9 @@ class Proposer:
         self._on_enqueued()
 
     def _enqueue(self, queued: QueuedCommands) -> None:
-        mark = REQUEST_MARK.get()
-        if mark is not None and mark.command is not None:
-            record, mark.command = mark.command, None
+        pending = IDEMPOTENCY_RECORD.get()
+        if pending is not None and pending.command is not None:
+            record, pending.command = pending.command, None
             queued = self._prepend_idempotency_record(record, queued)
         self._queue.append(queued)
         self._queue_bytes += queued.size
@@ -221,13 +221,17 @@ class Proposer:
 
     def _on_enqueued(self) -> None:
         self._schedule_entry()
-        if self._expiry is None and self._in_flight:
+        if self._expiry_timer is None and self._in_flight:
             loop = asyncio.get_running_loop()
-            self._expiry = loop.call_later(QUEUE_WAIT_S, self._expire)
+            self._expiry_timer = loop.call_later(QUEUE_WAIT_S, self._expire)
 
     def count_submission(self) -> None:
         """Count a client's submission that has joined the waiting commands."""
-        if self._delay.arrived() and self._scheduled_entry is not None and not self._in_flight:
+        if (
+            self._commit_delay.arrived()
+            and self._scheduled_entry is not None
+            and not self._in_flight
+        ):
             self._scheduled_entry.cancel()
             self._scheduled_entry = asyncio.get_running_loop().call_soon(self._propose_entry)
 
@@ -255,7 +259,7 @@ class Proposer:
             self._scheduled_entry = loop.call_at(
                 self._last_entry_at + IN_FLIGHT_WAIT_S, self._propose_entry
             )
-        elif self._delay.is_on:
+        elif self._commit_delay.is_on:
             self._scheduled_entry = loop.call_at(self._last_commit + DELAY_S, self._propose_entry)
         else:
             self._scheduled_entry = loop.call_soon(self._propose_entry)
@@ -273,12 +277,16 @@ class Proposer:
         if self.overload.note(waited_s, now_s):
             self._log_overload_stage(waited_s)
         encoded, callbacks = self._take_queued()
-        submissions = self._delay.take()
+        submission_count = self._commit_delay.take()
         self._in_flight += 1
         self.batches_total += 1
         self.commands_total += len(encoded)
         on_outcome = partial(
-            self._on_entry_outcome, callbacks, self.batches_total, self._raft.epoch, submissions
+            self._on_entry_outcome,
+            callbacks,
+            self.batches_total,
+            self._raft.epoch,
+            submission_count,
         )
         self._raft.propose_raw(encoded, on_outcome)
         if self._queue:
@@ -306,9 +314,9 @@ class Proposer:
     def _on_entry_outcome(
         self,
         callbacks: list[ResultCallback | None],
-        number: int,
+        batch_number: int,
         epoch: int,
-        submissions: int,
+        submission_count: int,
         outcome: ProposalOutcome,
         results: object,
     ) -> None:
@@ -319,10 +327,10 @@ class Proposer:
             self._scheduled_entry.cancel()
             self._scheduled_entry = None
         if outcome is ProposalOutcome.APPLIED and _is_applied_in_own_epoch(results):
-            self.committed_batch, self.committed_epoch = number, epoch
-            if submissions and not self._in_flight:
+            self.committed_batch, self.committed_epoch = batch_number, epoch
+            if submission_count and not self._in_flight:
                 self._last_commit = asyncio.get_running_loop().time()
-                self._delay.committed(submissions)
+                self._commit_delay.committed(submission_count)
         self._deliver_results(callbacks, outcome, results)
         if self._queue or self._tick_wanted:
             self._schedule_entry()
@@ -333,15 +341,15 @@ class Proposer:
         if outcome is not ProposalOutcome.APPLIED:
             _fail(callbacks, self._error(outcome, results))
             return
-        answers = results if isinstance(results, list) else []
-        if len(answers) != len(callbacks):
+        command_results = results if isinstance(results, list) else []
+        if len(command_results) != len(callbacks):
             # The entry could not be decoded, or the results do not match it. It changed nothing.
-            answers = [Rejected.UNDECODABLE] * len(callbacks)
-        for callback, result in zip(callbacks, answers, strict=True):
+            command_results = [Rejected.UNDECODABLE] * len(callbacks)
+        for callback, result in zip(callbacks, command_results, strict=True):
             if callback is None:
                 continue
             if result is Rejected.STALE_EPOCH:
-                callback.failed(NotLeader(self._raft.leader_http))
+                callback.on_failed(NotLeader(self._raft.leader_http))
             else:
                 callback.on_applied(result)
 
@@ -365,7 +373,7 @@ class Proposer:
     def _expire(self) -> None:
         """Reject commands that have waited too long behind a stuck entry, such as when disks
         hang."""
-        self._expiry = None
+        self._expiry_timer = None
         loop = asyncio.get_running_loop()
         while self._queue and self._queue[0].deadline <= loop.time():
             queued = self._queue.popleft()
@@ -377,7 +385,7 @@ class Proposer:
                 ),
             )
         if self._queue:
-            self._expiry = loop.call_at(self._queue[0].deadline, self._expire)
+            self._expiry_timer = loop.call_at(self._queue[0].deadline, self._expire)
 
     def _on_leadership(self, leads: bool) -> None:
         """Reject all queued commands when leadership ends. They were never proposed."""
@@ -409,14 +417,14 @@ def _encode_proposals(proposals: Sequence[Proposal], deadline: float) -> QueuedC
 def _refuse(queued: QueuedCommands, error: Exception) -> None:
     """Fail queued commands that were never proposed."""
     if queued.lazy is not None:
-        queued.lazy.failed(error)
+        queued.lazy.on_failed(error)
     _fail(queued.callbacks, error)
 
 
 def _fail(callbacks: Sequence[ResultCallback | None], error: Exception) -> None:
     for callback in callbacks:
         if callback is not None:
-            callback.failed(error)
+            callback.on_failed(error)
 
 
 # -- commit delay ----------------------------------------------------------------------------------
@@ -483,7 +491,7 @@ class CommitDelay:
 
 
 @dataclass(slots=True)
-class RequestMark:
+class IdempotencyRecord:
     """An idempotency key that waits for its request's first command. `command` is a submission
     without jobs, which stores nothing but the key. It is None once the proposer has taken it, and
     when the request is over."""
@@ -492,4 +500,4 @@ class RequestMark:
 
 
 # Set by the API for the request that it is answering.
-REQUEST_MARK: ContextVar[RequestMark | None] = ContextVar("request_mark", default=None)
+IDEMPOTENCY_RECORD: ContextVar[IdempotencyRecord | None] = ContextVar("request_mark", default=None)

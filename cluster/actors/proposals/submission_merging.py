@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, cast
 from msgspec.structs import replace
 
 from cluster.actors.proposals.proposer import (
-    REQUEST_MARK,
+    IDEMPOTENCY_RECORD,
     FutureCallback,
     LazyProposals,
     Proposal,
@@ -55,14 +55,14 @@ def _is_single(command: SubmitJobs) -> bool:
     return len(group.payloads) == 1 and type(group) is JobGroup and group.unique_keys is None
 
 
-class Submissions:
+class SubmissionBatcher:
     """Collects job submissions and passes them to the proposer."""
 
     def __init__(self, proposer: Proposer, immediate: ImmediateDispatch) -> None:
         self._proposer = proposer
         self._immediate = immediate
-        self._open: _MergedSubmissions | None = None
-        self._singles: _SingleJobSubmissions | None = None
+        self._open_merged: _MergedSubmissions | None = None
+        self._open_singles: _SingleJobSubmissions | None = None
         self.waiting_bytes = 0
 
     def submit(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
@@ -70,11 +70,11 @@ class Submissions:
         assert is_mergeable(group)
         if self._proposer.sealer.is_on:
             group = self._proposer.sealer.group(group)
-        merged = self._open
+        merged = self._open_merged
         if merged is None or merged.is_closed:
             merged = _MergedSubmissions(self)
             self._enqueue(merged)
-            self._open = merged
+            self._open_merged = merged
         self._proposer.count_submission()
         return merged.add(group)
 
@@ -97,18 +97,18 @@ class Submissions:
         if (
             attachments
             or not self._immediate.shares_assignments
-            or REQUEST_MARK.get()  # That record must directly precede its request's command.
+            or IDEMPOTENCY_RECORD.get()  # That record must directly precede its request's command.
             or type(command) is not SubmitJobs
             or not _is_single(command)
         ):
             return self._submit_separately(command, attachments)
         if self._proposer.sealer.is_on:
             command = cast(SubmitJobs, self._proposer.sealer.command(command))
-        singles = self._singles
+        singles = self._open_singles
         if singles is None or singles.is_closed:
             singles = _SingleJobSubmissions(self, self._immediate)
             self._enqueue(singles)  # The proposer calls `singles.build` in a later turn.
-            self._singles = singles
+            self._open_singles = singles
         self._proposer.count_submission()
         return singles.add(command)
 
@@ -138,7 +138,7 @@ class Submissions:
         except (NotLeader, Overloaded) as error:
             for _, assignment_callback in assignments:
                 if assignment_callback is not None:
-                    assignment_callback.failed(error)
+                    assignment_callback.on_failed(error)
             raise
         return callback.future
 
@@ -152,7 +152,7 @@ class _MergedSubmissions:
 
     __slots__ = ("_bytes", "_groups", "_jobs", "_owner", "_waiting", "is_closed")
 
-    def __init__(self, owner: Submissions) -> None:
+    def __init__(self, owner: SubmissionBatcher) -> None:
         self._owner = owner
         self._groups: list[JobGroup] = []
         self._waiting: list[tuple[asyncio.Future[Submitted | Rejected], int, int]] = []
@@ -199,7 +199,7 @@ class _MergedSubmissions:
                 assert isinstance(result, Rejected)
                 future.set_result(result)
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self._close()
         for future, _, _ in self._waiting:
             if not future.done():
@@ -220,7 +220,7 @@ class _SingleJobSubmissions:
 
     __slots__ = ("_bytes", "_groups", "_immediate", "_owner", "_proposals", "is_closed")
 
-    def __init__(self, owner: Submissions, immediate: ImmediateDispatch) -> None:
+    def __init__(self, owner: SubmissionBatcher, immediate: ImmediateDispatch) -> None:
         self._owner = owner
         self._immediate = immediate
         self._proposals: list[Proposal] = []
@@ -244,11 +244,11 @@ class _SingleJobSubmissions:
         self._close()
         return self._proposals + self._immediate.assign_single_jobs(self._groups)
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self._close()
         for _, callback in self._proposals:
             assert callback is not None
-            callback.failed(error)
+            callback.on_failed(error)
 
     def _close(self) -> None:
         self.is_closed = True

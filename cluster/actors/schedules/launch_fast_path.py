@@ -57,7 +57,7 @@ class PromptLauncher:
             except (NotLeader, Overloaded) as error:
                 for _, taker in parts:
                     if taker is not None:
-                        taker.failed(error)
+                        taker.on_failed(error)
                 return
 
     def _decided(self, row: ScheduleRow, now_ms: int) -> Decision | None:

@@ -231,11 +231,11 @@ class ClockWatch(Actor):
         ran_ms = self._clock.elapsed_ms() - self._began_ms
         return (
             not self._clock.guard.is_vouched
-            and not self._is_alone()
+            and not self._has_no_peer_clock()
             and ran_ms < FAST_CHECK_PERIOD_MS
         )
 
-    def _is_alone(self) -> bool:
+    def _has_no_peer_clock(self) -> bool:
         """Return whether there is no other clock to compare with: a single node, or all nodes on
         one host."""
         return self.peers.is_one_host(self._raft.node_id, self._raft.voters())
@@ -319,7 +319,7 @@ class ClockWatch(Actor):
     def may_lead(self) -> bool:
         """Return whether this node may write its time into the log. It may if a majority confirms
         its clock, if there is no other clock, or after waiting for SETTLE_MS."""
-        if self._clock.guard.is_vouched or self._is_alone():
+        if self._clock.guard.is_vouched or self._has_no_peer_clock():
             return True
         now_ms = self._clock.elapsed_ms()
         if self._held_since_ms is None:
@@ -394,11 +394,11 @@ class ClockWatch(Actor):
             return "refused"
         if guard.is_accepted:
             return "accepted"
-        if self._is_alone():
+        if self._has_no_peer_clock():
             return "alone"
         return "majority" if guard.is_vouched else "unconfirmed"
 
-    def is_beyond_doubt(self) -> bool:
+    def is_confirmed_by_peers(self) -> bool:
         """Return whether the wall clock is steady and agrees with every known member's clock."""
         if (
             self.clock_status not in ("majority", "alone")

@@ -81,7 +81,7 @@ class TimeCorrector(Actor):
             return False
         leap = jump_spanning(state.leaps, state.now_ms - ahead_ms)
         is_short = leap is not None and state.now_ms - leap[1] <= WRONG_MS_MAX
-        return is_short and self._clocks.is_beyond_doubt()
+        return is_short and self._clocks.is_confirmed_by_peers()
 
     async def _set_back(self, to_ms: int) -> bool:
         command = SetTimeBack(to_ms, self._raft.state.setbacks)

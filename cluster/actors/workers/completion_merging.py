@@ -38,7 +38,7 @@ class ReportCallback(Protocol):
         """Handle the commit of the successes. The job ids in `refused` were stale and are
         excluded."""
 
-    def failed(self, error: Exception, /) -> None:
+    def on_failed(self, error: Exception, /) -> None:
         """Handle a failed report. After NotLeader or Overloaded it is not in the log. After
         OutcomeUnknown it may be."""
 
@@ -61,10 +61,10 @@ class Report(NamedTuple):
         if isinstance(result, Settled):
             self.callback.on_applied(result.refused)
         else:
-            self.callback.failed(Overloaded(f"the job's result was not recorded: {result!r}"))
+            self.callback.on_failed(Overloaded(f"the job's result was not recorded: {result!r}"))
 
 
-class Completions:
+class CompletionBatcher:
     """Collects workers' success reports and passes them to the proposer."""
 
     def __init__(self, raft: RaftState, proposer: Proposer) -> None:
@@ -79,7 +79,7 @@ class Completions:
         self.successor_assignments: Callable[[Sequence[Report]], list[Proposal]] = lambda _: []
 
     @property
-    def may_share(self) -> bool:
+    def supports_merging(self) -> bool:
         """Whether the feature level allows one command for the successes of several workers."""
         return self._raft.feature_level >= LEVEL
 
@@ -116,18 +116,18 @@ class Completions:
                 proposals: list[Proposal] = [(report.command(), _SingleReport(report))]
                 self._proposer.propose_together(proposals, is_sealed=True)
             except Exception as error:  # The caller must get an answer after any error.
-                report.callback.failed(error)
+                report.callback.on_failed(error)
 
 
 class _MergedCompletions:
     """A command that still accepts reports, with the callers that wait for its result."""
 
-    __slots__ = ("_bytes", "_is_followed", "_jobs", "_owner", "_reports")
+    __slots__ = ("_bytes", "_has_assignments", "_jobs", "_owner", "_reports")
 
-    def __init__(self, owner: Completions) -> None:
+    def __init__(self, owner: CompletionBatcher) -> None:
         self._owner = owner
         self._reports: list[Report] = []
-        self._is_followed = False  # Whether assignments follow in the same entry.
+        self._has_assignments = False  # Whether assignments follow in the same entry.
         self._jobs = 0
         self._bytes = 0
 
@@ -146,14 +146,14 @@ class _MergedCompletions:
     def build(self) -> list[Proposal]:
         """Close the command and return it with the commands that follow it in the entry."""
         self._close()
-        if len(self._reports) > 1 and not self._owner.may_share:
+        if len(self._reports) > 1 and not self._owner.supports_merging:
             return [(report.command(), _SingleReport(report)) for report in self._reports]
-        following = self._owner.successor_assignments(self._reports)
-        self._is_followed = bool(following)
-        return [(_completion_command(self._reports), self), *following]
+        assignments = self._owner.successor_assignments(self._reports)
+        self._has_assignments = bool(assignments)
+        return [(_completion_command(self._reports), self), *assignments]
 
     def on_applied(self, result: Result) -> None:
-        if self._is_followed:  # Send the new assignments before the acknowledgements.
+        if self._has_assignments:  # Send the new assignments before the acknowledgements.
             asyncio.get_running_loop().call_soon(self._acknowledge, result)
         else:
             self._acknowledge(result)
@@ -178,10 +178,10 @@ class _MergedCompletions:
                 [job_id for job_id, code in own if code == Rejected.STALE_ATTEMPT]
             )
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         self._close()
         for report in self._reports:
-            report.callback.failed(error)
+            report.callback.on_failed(error)
 
     def _close(self) -> None:
         self._owner.close(self)
@@ -200,8 +200,8 @@ class _SingleReport:
     def on_applied(self, result: Result) -> None:
         self._report.deliver_result(result)
 
-    def failed(self, error: Exception) -> None:
-        self._report.callback.failed(error)
+    def on_failed(self, error: Exception) -> None:
+        self._report.callback.on_failed(error)
 
 
 def _size(report: Report) -> int:

@@ -65,7 +65,7 @@ class DeadlockSearch:
         self._keeping = live.keeping
         self._waiting = live.waiting
         # A cache, because thousands of similar jobs may wait at the same gates.
-        self._at_gates: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
+        self._gate_cache: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
 
     def find_cycle(self, waiter: int, wanted: Awaited) -> list[WaitTarget]:
         """Return the cycle from `wanted` back to the job `waiter`, or an empty list if there is
@@ -185,13 +185,13 @@ class DeadlockSearch:
 
     def _gates(self, job: Job) -> Needs:
         """Return the needs of a ready job: a slot, and capacity at each gate that blocks it."""
-        cache_key = job.kind.lane, self._tables.job_keys.jobs.get(job.id)
-        if cache_key not in self._at_gates:
+        cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id)
+        if cache_key not in self._gate_cache:
             view = views.job(self._state, job.id)
             assert view is not None
             found = taken(facts_of(view), WaitingTakers(self._state, self._waiting, job))
-            self._at_gates[cache_key] = [[job.kind.lane], *([each] for each in found)]
-        return self._at_gates[cache_key]
+            self._gate_cache[cache_key] = [[job.spec_row.lane], *([each] for each in found)]
+        return self._gate_cache[cache_key]
 
     def _steps(self, row: Workflow) -> Needs:
         """Return the needs of a workflow, which can proceed if any running step can. A step that

@@ -60,7 +60,7 @@ class WaitingHolders:
 def _demands(state: State, job: Job) -> list[Demand]:
     """Return all limits that apply to this job."""
     tables = state.tables
-    return demands(tables, job.kind.lane) + key_demands(tables, tables.job_keys.asks(job.id))
+    return demands(tables, job.spec_row.lane) + key_demands(tables, tables.job_keys.asks(job.id))
 
 
 class WaitingTakers:

@@ -122,7 +122,7 @@ class Detector(Actor):
         unread."""
         for session in self._registry.sessions.values():
             session.seen_ms += late_ms
-            session.gone_since_ms += late_ms
+            session.disconnected_at_ms += late_ms
         for attempt in self._stopping:
             self._stopping[attempt] += late_ms
 
@@ -169,7 +169,7 @@ class Detector(Actor):
         """Schedule a liveness check for the time at which the worker would count as lost."""
         if self._active:
             away = session.sink is None
-            due_ms = session.gone_since_ms if away else session.seen_ms
+            due_ms = session.disconnected_at_ms if away else session.seen_ms
             self._watch.schedule(session, due_ms + (session.grace_ms if away else self._ttl_ms))
 
     async def _check_sessions(self) -> None:
@@ -207,7 +207,7 @@ class Detector(Actor):
     def _why_lost(self, session: Session, now_ms: int) -> str:
         """Return why this worker counts as lost, or an empty string if it does not."""
         if session.sink is None:
-            gone_ms = now_ms - session.gone_since_ms
+            gone_ms = now_ms - session.disconnected_at_ms
             return f"connection lost for {gone_ms} ms" if gone_ms >= session.grace_ms else ""
         silent_ms = now_ms - session.seen_ms
         return f"no heartbeat for {silent_ms} ms" if silent_ms >= self._ttl_ms else ""
@@ -310,7 +310,7 @@ class Detector(Actor):
             return AttemptError(
                 job.id, job.attempt, "timeout", "total_timeout_seconds passed", retryable=False
             )
-        timeout_s = job.kind.spec.timeout_ms / 1000
+        timeout_s = job.spec_row.spec.timeout_ms / 1000
         return AttemptError(
             job.id, job.attempt, "timeout",
             f"the worker reported no result within timeout_seconds={timeout_s:g} plus a "

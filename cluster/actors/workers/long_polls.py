@@ -132,7 +132,7 @@ class PollingWorkers:
         if sink.moved:
             raise NotLeader(self._raft.leader_http)
         if is_gone():
-            await self._give_back(worker_id, sink)
+            await self._release_unsent(worker_id, sink)
             return []
         session.seen_ms = self._clock.monotonic_ms()
         return sink.fetch(maximum, session.seen_ms)
@@ -143,7 +143,7 @@ class PollingWorkers:
         if session is not None and isinstance(session.sink, PollSink):
             session.sink.wake()
 
-    async def _give_back(self, worker_id: int, sink: PollSink) -> None:
+    async def _release_unsent(self, worker_id: int, sink: PollSink) -> None:
         jobs, sink.jobs = sink.jobs, []
         if jobs:
             ids, attempts = [job.job_id for job in jobs], [job.attempt for job in jobs]

@@ -26,7 +26,7 @@ from cluster.actors.services_for_api import (
     Overloaded,
     Sink,
 )
-from cluster.actors.workers.completion_merging import Completions, Report
+from cluster.actors.workers.completion_merging import CompletionBatcher, Report
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.retry_decisions import FailurePolicy
 from cluster.actors.workers.session import NO_USAGE, Session, Usage
@@ -94,7 +94,7 @@ class WorkerRegistry:
         generator."""
         self.sessions: dict[int, Session] = {}
         self.capacity = Capacity(lambda: raft.state)
-        self.completions = Completions(raft, proposer)
+        self.completions = CompletionBatcher(raft, proposer)
         self._raft = raft
         self._proposer = proposer
         self._clock = clock
@@ -240,7 +240,7 @@ class WorkerRegistry:
                 seconds,
             )
         # A blocked worker cannot reconnect.
-        session.seen_ms = session.gone_since_ms = self._clock.monotonic_ms()
+        session.seen_ms = session.disconnected_at_ms = self._clock.monotonic_ms()
         session.blocked_seconds = seconds
         self.capacity.dismiss(session)  # A blocked worker would not read new jobs.
         self._deprioritiser.deprioritise(session)
@@ -335,7 +335,7 @@ class WorkerRegistry:
             self.capacity.dismiss(session)
             session.sink = None
             session.credit = 0
-            session.gone_since_ms = self._clock.monotonic_ms()
+            session.disconnected_at_ms = self._clock.monotonic_ms()
             self._watch(session)
 
     def note_api_key(self, worker_id: int, key: str) -> None:
@@ -396,7 +396,7 @@ class WorkerRegistry:
             # Only the watchdog can report for a blocked worker.
             session.has_culprit |= session.blocked_seconds > 0
         for command in self._verdicts.commands(worker_id, errors):
-            refused += await self._settle(command)
+            refused += await self._propose_for_refused_ids(command)
         return refused
 
     async def checkpoint(
@@ -405,13 +405,15 @@ class WorkerRegistry:
         """Save checkpoints. Return the ids of the jobs whose checkpoint was stale or over the
         limit."""
         job_ids, attempts, states = map(list, zip(*items, strict=True))
-        return await self._settle(SaveCheckpoints(worker_id, job_ids, attempts, states))
+        return await self._propose_for_refused_ids(
+            SaveCheckpoints(worker_id, job_ids, attempts, states)
+        )
 
     async def release(self, worker_id: int, job_ids: list[int], attempts: list[int]) -> list[int]:
         """Requeue unfinished jobs without using up an attempt. Return the rejected ids."""
-        return await self._settle(ReleaseJobs(worker_id, job_ids, attempts))
+        return await self._propose_for_refused_ids(ReleaseJobs(worker_id, job_ids, attempts))
 
-    async def _settle(self, command: Command) -> list[int]:
+    async def _propose_for_refused_ids(self, command: Command) -> list[int]:
         result: Result = await self._proposer.propose(command)
         if isinstance(result, Settled):
             return result.refused
@@ -556,14 +558,14 @@ class Outages:
             or any(
                 other.sink is None
                 and other is not session
-                and abs(other.gone_since_ms - at_ms) < self._together_ms
+                and abs(other.disconnected_at_ms - at_ms) < self._together_ms
                 for other in sessions
             )
         )
 
 
 def _lost_at_ms(session: Session) -> int:
-    return session.gone_since_ms if session.sink is None else session.seen_ms
+    return session.disconnected_at_ms if session.sink is None else session.seen_ms
 
 
 class Deprioritiser:

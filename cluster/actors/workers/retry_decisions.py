@@ -135,7 +135,7 @@ class FailurePolicy:
     def _retry_at_ms(self, job: Job, now_ms: int, after_ms: int | None) -> int:
         """Return when the job is retried after one more failure, or 0 if it is not. `after_ms`
         overrides the delay of the job's retry policy."""
-        spec, failures = job.kind.spec, job.failures + 1
+        spec, failures = job.spec_row.spec, job.failures + 1
         if failures > spec.max_retries:
             return 0
         retry = spec.retry
@@ -152,7 +152,7 @@ class FailurePolicy:
 def _ends_at_deadline(job: Job) -> bool:
     """Return whether the attempt was limited by the job's deadline rather than by its timeout."""
     deadline_ms = job.extra.deadline_ms if job.extra is not None else 0
-    timeout_ms = job.kind.spec.timeout_ms
+    timeout_ms = job.spec_row.spec.timeout_ms
     return deadline_ms > 0 and (not timeout_ms or job.started_ms + timeout_ms >= deadline_ms)
 
 

@@ -25,8 +25,8 @@ class Session:
         "blocked_seconds",
         "check_slot",
         "connected_ms",
+        "disconnected_at_ms",
         "draining",
-        "gone_since_ms",
         "grace_ms",
         "has_culprit",
         "is_last",
@@ -48,7 +48,7 @@ class Session:
         self.pool: Pool | None = None  # see `enter`
         self.draining = False
         self.seen_ms = now_ms
-        self.gone_since_ms = now_ms if sink is None else 0
+        self.disconnected_at_ms = now_ms if sink is None else 0
         self.grace_ms = grace_ms
         self.check_slot: int | None = None  # see `Watch`
         self.is_last = False  # Gets jobs only when other workers are full. See `Deprioritiser`.

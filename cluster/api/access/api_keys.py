@@ -9,8 +9,8 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import access_state
 from cluster.api.access.principals import (
+    PRINCIPAL,
     SECRET_BYTES,
-    WHO,
     Secret,
     new_key_id,
     new_secret,
@@ -81,7 +81,7 @@ def _given_queues(row: Key) -> tuple[str, ...]:
 def _is_for(row: Key) -> bool:
     """Returns whether the caller manages this key. A tenant's admin manages only that tenant's
     keys."""
-    return WHO.get().tenant in ("", row.tenant)
+    return PRINCIPAL.get().tenant in ("", row.tenant)
 
 
 def _stored(services: Services, key_id: str) -> Key:
@@ -108,7 +108,7 @@ def require_on(services: Services) -> None:
 async def get_access(call: Call[None, Query]) -> AccessView:
     services = call.services
     state = access_state(call.request, services)
-    opening, row = views.access_activation(state), views.keys(state).find(WHO.get().id)
+    opening, row = views.access_activation(state), views.keys(state).find(PRINCIPAL.get().id)
     has_grace = opening is not None and opening.grace_until_ms > services.clock.now_ms()
     return AccessView(
         enabled=opening is not None,
@@ -118,7 +118,7 @@ async def get_access(call: Call[None, Query]) -> AccessView:
         role=row.role if row else None,
         tenant=row.tenant or None if row else None,
         queues=_given_queues(row) if row else (),
-        payloads="read" in WHO.get().rights and WHO.get().sees_payloads,
+        payloads="read" in PRINCIPAL.get().rights and PRINCIPAL.get().sees_payloads,
         expires_at=time_field(row.expires_ms) if row else None,
         sign_on=tuple(
             sorted(row.name for row in access_views.sign_ons(services.raft.state).rows())
@@ -206,7 +206,7 @@ async def list_keys(call: Call[None, Query]) -> Items[KeyView]:
 
 def _tenant(request: KeyRequest) -> str:
     """Returns the tenant of the new key. Raises ProblemError."""
-    own, asked = WHO.get().tenant, request.tenant or ""
+    own, asked = PRINCIPAL.get().tenant, request.tenant or ""
     if own and asked not in ("", own):
         raise validation_error(
             "/tenant", f"you can only create keys for your tenant {own}: leave this field out"
@@ -244,7 +244,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
         tuple(prefix_of(tenant) + queue for queue in queues),
         SEES_PAYLOADS[request.role] if request.payloads is None else request.payloads,
         0 if expires_s is None else services.clock.now_ms() + to_ms(expires_s),
-        made_by=WHO.get().label,
+        made_by=PRINCIPAL.get().label,
         tenant=tenant,
     )
     await propose(services, AddKey(key))

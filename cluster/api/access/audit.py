@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_of
 from cluster.api.access.role_permissions import OPERATE_TENANT
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Routes
@@ -86,7 +86,7 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
     only the changes made with that tenant's keys or to that tenant's resources."""
     limit, cursor = call.query.limit, call.query.cursor
     asked = call.query.tenant
-    if tenant := WHO.get().tenant:
+    if tenant := PRINCIPAL.get().tenant:
         if asked not in ("", tenant):
             raise ProblemError(
                 "forbidden",
@@ -138,7 +138,7 @@ class TenantEntryMatcher:
         self._tenant, self._prefix, self._bytes = tenant, prefix_of(tenant), tenant.encode()
         # Nodes of earlier releases sign without the tenant.
         self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
-        self._thing = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
+        self._resource_pattern = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
         self._tenant_targets = {f"{words} {tenant}" for words in TENANTS}
         # A quotation mark inside a JSON string is escaped, so these patterns only match fields.
         self._key = f'"tenant":"{tenant}"'.encode()
@@ -162,7 +162,7 @@ class TenantEntryMatcher:
             return False
         return (
             self._is_by(entry.by)
-            or self._thing.match(entry.target) is not None
+            or self._resource_pattern.match(entry.target) is not None
             or entry.target in self._tenant_targets
             or queues > 0
             or self._key in change
@@ -178,7 +178,7 @@ class TenantEntryMatcher:
         return replace(
             entry,
             by=f"{name} ({key_id.removeprefix(self._prefix)}",
-            target=self._thing.sub(r"\1 ", entry.target),
+            target=self._resource_pattern.sub(r"\1 ", entry.target),
             before=self._without_prefix(entry.before),
             after=self._without_prefix(entry.after),
         )
@@ -199,7 +199,7 @@ class TenantEntryMatcher:
 def without_prefix(definition: bytes) -> bytes:
     """Removes the caller's tenant prefix from the id and queue of a definition and its follow-up
     jobs."""
-    if not WHO.get().prefix or definition == NULL:
+    if not PRINCIPAL.get().prefix or definition == NULL:
         return definition
     fields = _fields_of(definition)
     for name in fields.keys() & {"id", "queue"}:

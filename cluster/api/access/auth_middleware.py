@@ -23,8 +23,8 @@ from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_c
 from cluster.api.access.payload_redaction import without_payloads
 from cluster.api.access.principals import (
     ANYBODY,
+    PRINCIPAL,
     UNAUTHENTICATED,
-    WHO,
     Keyring,
     Principal,
     credential_in,
@@ -63,7 +63,7 @@ class WrongKeyThrottle:
 
     def __init__(self, what: str = "wrong keys") -> None:
         self.total = 0
-        self._what = what
+        self._credential_type = what
         self._waiting = 0
         # Maps an address to its number of failures and the time of the last failure.
         self._failures: OrderedDict[str, tuple[int, float]] = OrderedDict()
@@ -81,7 +81,7 @@ class WrongKeyThrottle:
             log.warning(
                 "many requests failed authentication (%s from %s): further attempts are slowed "
                 "down and counted",
-                self._what,
+                self._credential_type,
                 address,
             )
         if count <= FREE_GUESSES or self._waiting >= WAITING_MAX:
@@ -94,7 +94,8 @@ class WrongKeyThrottle:
 
 
 class Guard:
-    """The middleware that checks a request's key against the route's `Need` and sets `WHO`."""
+    """The middleware that checks a request's key against the route's `Need` and sets
+    `PRINCIPAL`."""
 
     def __init__(self, services: Services, keyring: Keyring, submissions: SubmissionQuotas) -> None:
         self._services = services
@@ -115,27 +116,27 @@ class Guard:
                 handler = _until_keys_are_on(keyring, served, handler)
                 handler = self._checked_afterwards(served.endpoint, handler)
         if not keyring.is_on or not isinstance(served, EndpointHandler):
-            WHO.set(ANYBODY)  # Requests on one connection share a context.
+            PRINCIPAL.set(ANYBODY)  # Requests on one connection share a context.
             SIGNER.set("")
             return await handler(request)
         need = served.endpoint.need
-        who = await self._identify(request, need, keyring)
-        if not need.is_open and not who.may(need):
-            await self._refuse(request, who, need)
-        WHO.set(who)
+        principal = await self._identify(request, need, keyring)
+        if not need.is_open and not principal.may(need):
+            await self._refuse(request, principal, need)
+        PRINCIPAL.set(principal)
         if (cells := self._services.cells) is not None:
-            if (forwarded := await cells.forward(request, served, who)) is not None:
+            if (forwarded := await cells.forward(request, served, principal)) is not None:
                 return cast(web.StreamResponse, forwarded)
             handler = cells.wrap_handler(served.endpoint, handler)
         if need.submits and self._services.raft.is_leader:
             size = request.content_length
             size = len(await request.read()) if size is None else size
-            self._submissions.count(self._services, who, size)
-        if who.queues and (schedule_id := request.match_info.get("schedule_id")):
+            self._submissions.count(self._services, principal, size)
+        if principal.queues and (schedule_id := request.match_info.get("schedule_id")):
             require_schedule(self._services, with_tenant(schedule_id))
         # A worker's actions are recorded in its jobs, so they are not audited.
-        is_work = need.rights == ("work",) or ("work" in need.rights and who.role == "worker")
-        SIGNER.set("" if is_work else who.signature)
+        is_work = need.rights == ("work",) or ("work" in need.rights and principal.role == "worker")
+        SIGNER.set("" if is_work else principal.signature)
         if need.is_open:
             answer = await self._open(request, handler)
         elif not is_long_lived(served.endpoint):
@@ -143,7 +144,7 @@ class Guard:
         else:
             with close_when_key_ends(keyring, credential_in(request.headers), need, request):
                 answer = await handler(request)
-        if not who.sees_payloads and not need.is_open:
+        if not principal.sees_payloads and not need.is_open:
             return await without_payloads(answer)
         return answer
 
@@ -193,17 +194,17 @@ class Guard:
         need = served.endpoint.need
         if need.is_open:
             return
-        who = await self._identify(request, need, self._keyring)
-        if not who.may(need):
-            await self._refuse(request, who, need)
-        if who != WHO.get():
+        principal = await self._identify(request, need, self._keyring)
+        if not principal.may(need):
+            await self._refuse(request, principal, need)
+        if principal != PRINCIPAL.get():
             raise keys_changed()
 
-    async def _refuse(self, request: web.Request, who: Principal, need: Need) -> NoReturn:
-        if who == UNAUTHENTICATED and "work" in need.rights:
+    async def _refuse(self, request: web.Request, principal: Principal, need: Need) -> NoReturn:
+        if principal == UNAUTHENTICATED and "work" in need.rights:
             # Workers of earlier releases retry immediately and forever.
             await self._keyless.record_failure(request.remote or "")
-        raise _refusal(who, need)
+        raise _refusal(principal, need)
 
     async def _open(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Runs a route that needs no key. Sign-on takes its credential in the request instead of a
@@ -220,28 +221,28 @@ class Guard:
         if not credential:
             has_ended = need.reports and self._reports_old(request)
             return keyring.guest(or_ended=has_ended)
-        who = keyring.find(credential, or_ended=need.finishes)
-        if who is None and need.is_open:
+        principal = keyring.find(credential, or_ended=need.finishes)
+        if principal is None and need.is_open:
             if need.identifies_caller:  # The response would reveal whether a guess was right.
                 await self._guesses.record_failure(request.remote or "")
             return UNAUTHENTICATED
-        if who is None:
+        if principal is None:
             await self._catch_up_with_keys()
-            who = self._keyring.find(credential, or_ended=need.finishes)
-        if who is None and (cells := self._services.cells) and (problem := cells.unready()):
+            principal = self._keyring.find(credential, or_ended=need.finishes)
+        if principal is None and (cells := self._services.cells) and (problem := cells.unready()):
             raise problem  # The key may be newer than this cell's copy of the keys.
-        if who is None and self._keyring.awaits_first:
+        if principal is None and self._keyring.awaits_first:
             raise ProblemError(
                 "not_ready", "this cluster has not stored its first key yet: try again shortly"
             )
-        if who is None:
+        if principal is None:
             await self._guesses.record_failure(request.remote or "")
             is_expired = self._keyring.find(credential, or_ended=True) is not None
             raise _unknown(
                 is_expired=is_expired,
                 signs_on=len(access_views.sign_ons(self._services.raft.state)) > 0,
             )
-        return who
+        return principal
 
     async def _catch_up_with_keys(self) -> None:
         """Waits for the latest keys, because an unknown key may be newer than this node's state.
@@ -323,18 +324,18 @@ def _unauthorized(detail: str) -> ProblemError:
     return ProblemError("unauthorized", detail, headers={"WWW-Authenticate": "Bearer"})
 
 
-def _refusal(who: Principal, need: Need) -> ProblemError:
-    if who == UNAUTHENTICATED:
+def _refusal(principal: Principal, need: Need) -> ProblemError:
+    if principal == UNAUTHENTICATED:
         return _unauthorized(
             "this cluster requires an API key: set QUORATE_KEY, or send the key as "
             "Authorization: Bearer"
         )
-    if who.rights.isdisjoint(need.rights):
-        whose = f"the role {who.role}" if who.id else "a caller without a key"
+    if principal.rights.isdisjoint(need.rights):
+        whose = f"the role {principal.role}" if principal.id else "a caller without a key"
         return _forbidden(f"{whose} may not do this. {need.text()}")
-    if need.payloads and not who.sees_payloads:
+    if need.payloads and not principal.sees_payloads:
         return _forbidden("this key may not see payloads, outputs and logs")
-    if who.has_tenant:
+    if principal.has_tenant:
         return _forbidden("this request concerns all tenants: use a key that belongs to no tenant")
     scope = "with `--tenant` and without `--queues`, or with neither"
     if not need.by_tenant:
@@ -374,8 +375,8 @@ def close_when_key_ends(
 
     def check_key() -> None:
         nonlocal timer
-        who = keyring.holder(credential)
-        if who is not None and who.may(need):
+        principal = keyring.holder(credential)
+        if principal is not None and principal.may(need):
             timer = loop.call_later(CHECK_INTERVAL_S, check_key)
         elif request.transport is not None:
             request.transport.close()

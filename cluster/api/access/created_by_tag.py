@@ -8,14 +8,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.machine.jobs.created_by_tag import MARK, split_tags
 from cluster.machine.shared_value_types import JobSpec
 
 
 def creator_tag() -> tuple[str, ...]:
     """Returns the creator tag of the current caller, or no tag if the caller is anonymous."""
-    label = WHO.get().label
+    label = PRINCIPAL.get().label
     return (MARK + label,) if label else ()
 
 

@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 
 from cluster.actors.payloads.encryption_envelopes import MARK
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.http.request_body_decoding import decode_any_numbers
 from quorate.wire.template_parameters import VALUE
 
@@ -84,8 +84,8 @@ def _is_given(name: str, value: Any) -> bool:
 def sees_choices() -> bool:
     """Returns whether the caller may see the choices of template parameters. Submitters need
     them."""
-    who = WHO.get()
-    return who.sees_payloads or "submit" in who.rights
+    principal = PRINCIPAL.get()
+    return principal.sees_payloads or "submit" in principal.rights
 
 
 def hidden_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
@@ -102,16 +102,16 @@ def hidden_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
 
 
 def sees_errors() -> bool:
-    who = WHO.get()
-    return who.sees_payloads or "operate" in who.rights
+    principal = PRINCIPAL.get()
+    return principal.sees_payloads or "operate" in principal.rights
 
 
-def shown_error(text: str) -> str:
+def visible_error(text: str) -> str:
     """Returns the error message, or "" if the caller may not see it."""
     return text if sees_errors() else ""
 
 
-def shown_cause(text: str) -> str:
+def visible_cause(text: str) -> str:
     """Removes the error message from a reason if the caller may not see it. For example, `step a
     failed: OSError: no photo 7` becomes `step a failed: OSError`."""
     if sees_errors():

@@ -17,7 +17,7 @@ from cluster.api.access.role_permissions import ROLES, Need, Right
 from cluster.machine import cells, views
 from cluster.machine.access.api_keys import Key
 from cluster.machine.access.role_types import Role
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 
 if TYPE_CHECKING:
     from cluster.clock import Clock
@@ -60,10 +60,10 @@ class Principal(NamedTuple):
         return (self.beginnings, self.queues) if self.queues else (("",), ())
 
     @property
-    def visible_queues(self) -> SomeQueues | None:
+    def visible_queues(self) -> QueueSet | None:
         """The visible queues as a filter for lists and indexes, or None if all are visible."""
         names = frozenset(queue for queue in self.queues if not queue.endswith("*"))
-        return SomeQueues(names, self.beginnings) if self.queues else None
+        return QueueSet(names, self.beginnings) if self.queues else None
 
     def may(self, need: Need) -> bool:
         return (
@@ -81,7 +81,7 @@ class Principal(NamedTuple):
 # ANYBODY is every caller while access control is off. STRANGER is a caller without a valid key.
 ANYBODY = Principal("", "", "", ROLES["admin"])
 UNAUTHENTICATED = Principal("", "", "", frozenset())
-WHO: ContextVar[Principal] = ContextVar("who", default=ANYBODY)
+PRINCIPAL: ContextVar[Principal] = ContextVar("who", default=ANYBODY)
 
 
 class Secret(NamedTuple):
@@ -204,13 +204,18 @@ class Keyring:
 
     def submitter(self, credential: str) -> Principal | None:
         """Returns the principal if it may submit jobs on the fast path, and otherwise None."""
-        who = self.holder(credential)
-        if who is None or "submit" not in who.rights or not who.sees_payloads or who.is_foreign:
+        principal = self.holder(credential)
+        if (
+            principal is None
+            or "submit" not in principal.rights
+            or not principal.sees_payloads
+            or principal.is_foreign
+        ):
             return None  # Only the ordinary server can refuse, redact or route.
-        return who
+        return principal
 
-    def has_ended(self, who: Principal) -> bool:
-        return who.until_ms != FOR_EVER_MS and self._clock.now_ms() >= who.until_ms
+    def has_ended(self, principal: Principal) -> bool:
+        return principal.until_ms != FOR_EVER_MS and self._clock.now_ms() >= principal.until_ms
 
     def connected(self, credential: str) -> Principal:
         """Returns the current principal of a connection opened with this key, even if it has
@@ -254,28 +259,28 @@ class Keyring:
             return None
         role: Role = row.role
         beginnings = tuple(queue[:-1] for queue in row.queues if queue.endswith("*"))
-        who = Principal(
+        principal = Principal(
             row.id, row.name, role, ROLES[role], row.sees_payloads, frozenset(row.queues), until_ms,
             beginnings, row.tenant, prefix_of(row.tenant), f"{row.name} ({row.id})",
             signature_of(row), f"{row.name} of {row.tenant}" if row.is_session else row.id,
         )  # fmt: skip
         state = self._raft.state
         if cells.identity(state) is None:
-            return who if cell in ("", cells.HOME) else None
-        return _with_cell(state, who, cell)
+            return principal if cell in ("", cells.HOME) else None
+        return _with_cell(state, principal, cell)
 
     def _row(self, credential: str) -> Key | None:
         key_id = credential.removeprefix(KEY_PREFIX).partition("_")[0]
         return views.keys(self._raft.state).find(key_id)
 
 
-def _with_cell(state: State, who: Principal, chosen: str) -> Principal:
+def _with_cell(state: State, principal: Principal, chosen: str) -> Principal:
     """Adds the cell that serves the caller: the chosen one, or else the one with all its queues."""
-    owners = {cells.owner_of(state, queue) or cells.HOME for queue in who.queues}
+    owners = {cells.owner_of(state, queue) or cells.HOME for queue in principal.queues}
     usual = owners.pop() if len(owners) == 1 else cells.HOME
     cell, own = chosen or usual, cells.own_cell(state)
-    is_foreign = cell != own or (bool(who.tenant) and usual != own)
-    return who._replace(cell=cell, is_pinned=bool(chosen), is_foreign=is_foreign)
+    is_foreign = cell != own or (bool(principal.tenant) and usual != own)
+    return principal._replace(cell=cell, is_pinned=bool(chosen), is_foreign=is_foreign)
 
 
 def _until_ms(row: Key, credential: str) -> int:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine import views
@@ -35,12 +35,12 @@ APART = "\x1f"  # A separator that cannot occur in a queue name.
 
 def queue_problem(queue: str) -> ProblemError | None:
     """Returns the error to raise if the caller may not use this queue, and otherwise None."""
-    who = WHO.get()
-    if who.sees(queue):
+    principal = PRINCIPAL.get()
+    if principal.sees(queue):
         return None
-    detail = f"this key is not for queue {queue!r:.250}, but for {_listed(who.queues)}"
-    meant = [name for name in who.queues if name.partition(".")[2] in (queue, ANY)]
-    if meant and not who.tenant and "." not in queue:
+    detail = f"this key is not for queue {queue!r:.250}, but for {_listed(principal.queues)}"
+    meant = [name for name in principal.queues if name.partition(".")[2] in (queue, ANY)]
+    if meant and not principal.tenant and "." not in queue:
         tenant = min(meant).partition(".")[0]
         detail += (
             f". The key belongs to no tenant, so it must name queues in full. Write "
@@ -66,22 +66,22 @@ def only_own(wanted: JobFilter) -> JobFilter:
     """Narrows the filter to the caller's queues, so that the search skips other queues. Raises
     ProblemError if the filter names a forbidden queue."""
     require_asked(wanted.queue)
-    seen = WHO.get().visible_queues
+    seen = PRINCIPAL.get().visible_queues
     return wanted if seen is None or wanted.queue else replace(wanted, queues=seen)
 
 
 def served_queues(queues: Sequence[str]) -> tuple[str, ...]:
     """Returns the queues that a worker serves, with `*` replaced by the queues of its key. Raises
     ProblemError for a forbidden queue."""
-    who = WHO.get()
-    if who.queues and ANY in queues:
-        if who.beginnings:
+    principal = PRINCIPAL.get()
+    if principal.queues and ANY in queues:
+        if principal.beginnings:
             raise ProblemError(
                 "forbidden",
                 "this API key is not for all queues, so the worker cannot serve `*`: name the "
                 "queues that the worker serves",
             )
-        return tuple(sorted(who.queues))
+        return tuple(sorted(principal.queues))
     named = tuple(map(with_tenant, queues))
     for queue in named:
         require_queue(queue)
@@ -98,18 +98,18 @@ def require_this_cell(services: Services, queues: Sequence[str]) -> None:
 def sees_worker(services: Services, worker_id: int) -> bool:
     """Returns whether the worker exists and serves only queues that the caller may use."""
     view = views.worker(services.raft.state, worker_id)
-    return view is not None and all(map(WHO.get().sees, view.spec.queues))
+    return view is not None and all(map(PRINCIPAL.get().sees, view.spec.queues))
 
 
 def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int | None]:
     """Replaces the ids of live jobs and dead letters that the caller may not see with None."""
-    who, state = WHO.get(), services.raft.state
-    if not who.queues:
+    principal, state = PRINCIPAL.get(), services.raft.state
+    if not principal.queues:
         return list(job_ids)
 
     def seen(job_id: int) -> bool:
         queue = views.queue_of(state, job_id)
-        return queue is None or who.sees(queue)
+        return queue is None or principal.sees(queue)
 
     return [i if i is not None and seen(i) else None for i in job_ids]
 
@@ -117,7 +117,7 @@ def hide_others(services: Services, job_ids: Sequence[int | None]) -> list[int |
 def scope_unique_keys(group: JobGroup) -> JobGroup:
     """Prefixes the unique keys with the queue if the caller's API key is queue-scoped. Otherwise
     the caller could find and replace jobs in other queues."""
-    if group.unique_keys is None or not WHO.get().queues:
+    if group.unique_keys is None or not PRINCIPAL.get().queues:
         return group
     queue = group.spec.queue
     return replace(
@@ -137,14 +137,14 @@ def unique_key_of(queue: str, stored: str) -> str:
 def request_key_of(key: str) -> str:
     """Prefixes an idempotency key with the id of a queue-scoped API key, so that the caller cannot
     get another caller's stored response."""
-    who = WHO.get()
-    return f"{who.id}{APART}{key}" if who.queues else key
+    principal = PRINCIPAL.get()
+    return f"{principal.id}{APART}{key}" if principal.queues else key
 
 
 def stored_workflow_key(key: str) -> str:
     """Returns the stored form of a workflow's key. Each tenant and each queue-scoped API key has
     its own namespace."""
-    return with_tenant(key) if WHO.get().prefix or not key else request_key_of(key)
+    return with_tenant(key) if PRINCIPAL.get().prefix or not key else request_key_of(key)
 
 
 def key_as_given(known: str) -> str:
@@ -158,7 +158,7 @@ def require_schedule(services: Services, schedule_id: str) -> None:
     if view is None:
         return
     steps = () if view.workflow is None else view.workflow.steps
-    if not all(map(WHO.get().sees, {view.spec.queue, *(step.spec.queue for step in steps)})):
+    if not all(map(PRINCIPAL.get().sees, {view.spec.queue, *(step.spec.queue for step in steps)})):
         raise ProblemError(
             "forbidden",
             f"schedule {schedule_id!r:.130} uses a queue that this key is not for: choose another "
@@ -194,15 +194,15 @@ def follow_up_queues(work: object) -> Iterator[str]:
 def require_follow_ups(state: State, command: Command) -> None:
     """Raises ProblemError if the command starts work with a follow-up job in a queue that the
     request's key is not for."""
-    who = WHO.get()
-    for work in _started_by(state, command) if who.queues else ():
-        if isinstance(work, StepPlan) and not who.sees(work.spec.queue):
+    principal = PRINCIPAL.get()
+    for work in _started_by(state, command) if principal.queues else ():
+        if isinstance(work, StepPlan) and not principal.sees(work.spec.queue):
             raise ProblemError(
                 "forbidden",
                 "The workflow has a step in a queue that this key is not for. Use a key that "
                 "includes the queues of all its steps.",
             )
-        if not all(map(who.sees, follow_up_queues(work))):
+        if not all(map(principal.sees, follow_up_queues(work))):
             raise ProblemError(
                 "forbidden",
                 "This would start a follow-up job in a queue that this key is not for. Use a key "

@@ -12,7 +12,7 @@ from aiohttp import web
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO, Principal, prefix_of
+from cluster.api.access.principals import PRINCIPAL, Principal, prefix_of
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -35,36 +35,38 @@ def count_schedules(services: Services, tenant: str) -> int:
     return views.schedules_named(services.raft.state, prefix_of(tenant))
 
 
-def _exceeded(quota: str, maximum: int, has: str, who: Principal | None = None) -> ProblemError:
-    tenant = (who or WHO.get()).tenant or NO_TENANT
+def _exceeded(
+    quota: str, maximum: int, has: str, principal: Principal | None = None
+) -> ProblemError:
+    tenant = (principal or PRINCIPAL.get()).tenant or NO_TENANT
     return ProblemError(
         "quota_exceeded",
         f"the quota {quota} of {tenant} is {maximum}, and {has}: nothing was stored",
     )
 
 
-def jobs_quota(services: Services, who: Principal, count: int) -> Quota | None:
+def jobs_quota(services: Services, principal: Principal, count: int) -> Quota | None:
     """Returns the quota check for `count` more pending jobs, or None if the tenant has no such
     quota."""
-    maximum = views.tenant(services.raft.state, who.tenant).jobs_max
+    maximum = views.tenant(services.raft.state, principal.tenant).jobs_max
 
     def room() -> int:
-        if (has := pending(services, who.tenant)) + count > maximum:
+        if (has := pending(services, principal.tenant)) + count > maximum:
             raise _exceeded(
                 "jobs",
                 maximum,
                 f"{has} jobs are pending, which leaves no room for {count} more",
-                who,
+                principal,
             )
         return maximum - has
 
-    return Quota(f"jobs {who.tenant}", count, room) if maximum else None
+    return Quota(f"jobs {principal.tenant}", count, room) if maximum else None
 
 
 @asynccontextmanager
-async def room_for_schedule(services: Services) -> AsyncIterator[None]:
+async def reserve_schedule_quota(services: Services) -> AsyncIterator[None]:
     """Reserves quota for one new schedule. Raises ProblemError if the tenant's quota is used up."""
-    tenant = WHO.get().tenant
+    tenant = PRINCIPAL.get().tenant
     maximum = views.tenant(services.raft.state, tenant).schedules_max if tenant else 0
 
     def room() -> int:
@@ -84,8 +86,10 @@ def require_below_count_limit(
 ) -> None:
     """Raises ProblemError if adding `name` would give the tenant more than `most` of these
     resources."""
-    who = WHO.get()
-    own = {each for each in names if each.startswith(who.prefix)} if who.tenant else set()
+    principal = PRINCIPAL.get()
+    own = (
+        {each for each in names if each.startswith(principal.prefix)} if principal.tenant else set()
+    )
     if len(own) >= most and name not in own:
         raise _exceeded(what, most, f"the tenant already has {len(own)} {what}")
 
@@ -104,44 +108,44 @@ class SubmissionQuotas:
         self._bytes: defaultdict[str, int] = defaultdict(int)
         self._until_s = 0.0
 
-    def count(self, services: Services, who: Principal, size: int) -> None:
+    def count(self, services: Services, principal: Principal, size: int) -> None:
         """Counts a request of `size` bytes. Raises ProblemError if it exceeds this minute's
         quota."""
-        self.require(services, who, size)
-        self.record_usage(who, size)
+        self.require(services, principal, size)
+        self.record_usage(principal, size)
 
-    def require(self, services: Services, who: Principal, size: int) -> None:
+    def require(self, services: Services, principal: Principal, size: int) -> None:
         """Raises ProblemError if one more request of `size` bytes would exceed a quota."""
-        if not who.id:
+        if not principal.id:
             return  # Callers without a key have no quota.
         now_s = asyncio.get_running_loop().time()
         if now_s >= self._until_s:
             self._requests.clear()
             self._bytes.clear()
             self._until_s = now_s + MINUTE_S
-        row = views.tenant(services.raft.state, who.tenant or NO_TENANT)
+        row = views.tenant(services.raft.state, principal.tenant or NO_TENANT)
         maximum = row.submissions_max or SUBMISSIONS_MAX
-        if self._requests[who.counted_as] >= maximum:
+        if self._requests[principal.counted_as] >= maximum:
             raise self._late(
-                "submissions_per_minute", maximum, who, "this API key has reached that quota"
+                "submissions_per_minute", maximum, principal, "this API key has reached that quota"
             )
-        if row.bytes_max and (sent := self._bytes[who.tenant]) + size > row.bytes_max:
+        if row.bytes_max and (sent := self._bytes[principal.tenant]) + size > row.bytes_max:
             detail = f"{sent} bytes were sent this minute, and this request has {size}"
-            raise self._late("bytes_per_minute", row.bytes_max, who, detail)
+            raise self._late("bytes_per_minute", row.bytes_max, principal, detail)
 
-    def record_usage(self, who: Principal, size: int) -> None:
-        if who.id:
-            self._requests[who.counted_as] += 1
-            self._bytes[who.tenant] += size
+    def record_usage(self, principal: Principal, size: int) -> None:
+        if principal.id:
+            self._requests[principal.counted_as] += 1
+            self._bytes[principal.tenant] += size
 
-    def refund(self, who: Principal, size: int) -> None:
+    def refund(self, principal: Principal, size: int) -> None:
         """Reverses `record_usage` for a request that will be counted elsewhere."""
-        if who.id:
-            self._requests[who.counted_as] -= 1
-            self._bytes[who.tenant] -= size
+        if principal.id:
+            self._requests[principal.counted_as] -= 1
+            self._bytes[principal.tenant] -= size
 
-    def _late(self, quota: str, maximum: int, who: Principal, has: str) -> ProblemError:
-        problem = _exceeded(quota, maximum, has, who)
+    def _late(self, quota: str, maximum: int, principal: Principal, has: str) -> ProblemError:
+        problem = _exceeded(quota, maximum, has, principal)
         problem.retry_after_s = round(self._until_s - asyncio.get_running_loop().time()) or 1
         return problem
 

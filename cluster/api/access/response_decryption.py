@@ -15,7 +15,7 @@ from aiohttp.typedefs import Handler
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 
 JSON = "application/json"
 AT_ONCE_BYTES = 64 << 10  # Larger responses are decrypted in a thread.
@@ -24,13 +24,13 @@ AT_ONCE_BYTES = 64 << 10  # Larger responses are decrypted in a thread.
 def decrypt_payload(services: Services, payload: bytes) -> bytes:
     """Returns the decrypted payload, for code that must inspect it. Raises KeyMissing."""
     data_keys = services.data_keys
-    return data_keys.decrypt(payload, WHO.get().tenant) if data_keys.is_on else payload
+    return data_keys.decrypt(payload, PRINCIPAL.get().tenant) if data_keys.is_on else payload
 
 
 def plain_text(services: Services, text: str) -> str:
     """Returns the decrypted form of a text, such as an error message."""
     data_keys = services.data_keys
-    return data_keys.opened_text(text, WHO.get().tenant) if data_keys.is_on else text
+    return data_keys.opened_text(text, PRINCIPAL.get().tenant) if data_keys.is_on else text
 
 
 class Decryption:
@@ -46,7 +46,7 @@ class Decryption:
             return answer
         body = answer.body
         if isinstance(body, bytes) and MARK in body and answer.content_type == JSON:
-            tenant = WHO.get().tenant
+            tenant = PRINCIPAL.get().tenant
             if len(body) > AT_ONCE_BYTES:
                 answer.body = await asyncio.to_thread(self._data_keys.decrypt, body, tenant)
             else:

@@ -15,7 +15,7 @@ from aiohttp import web
 from msgspec import UNSET, Raw, Struct
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_of
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import ADMIN_TENANT, FINISH
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -90,7 +90,7 @@ def _sealed(request: web.Request, name: str, value: str) -> bytes:
 def _name(call: Call[SecretRequest, Query] | Call[None, Query]) -> str:
     """Returns the stored name of the requested secret, with the tenant's prefix."""
     name = call.path("name")
-    if WHO.get().tenant and "." in name:
+    if PRINCIPAL.get().tenant and "." in name:
         raise ProblemError(
             "validation",
             "the name of a tenant's secret cannot contain a dot: the tenant is added automatically",
@@ -116,7 +116,7 @@ def _require_private(request: web.Request) -> None:
 
 @routes.add("GET", "/v1/secrets", "List the secrets, without their values", need=ADMIN_TENANT)
 async def list_secrets(call: Call[None, Query]) -> Items[SecretView]:
-    prefix = WHO.get().prefix
+    prefix = PRINCIPAL.get().prefix
     rows = list(access_views.secrets(call.services.raft.state).rows())
     answers = (_answer(call.services, row) for row in rows if row.name.startswith(prefix))
     return Items[SecretView](await in_slices(call.services, answers))
@@ -174,7 +174,7 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
     """The worker that runs the job calls this, and masks the values in everything it reports."""
     state, encryption = call.services.raft.state, call.request.app[ENCRYPTION]
     view = views.job(state, parse_job_id(call.path("job_id")))
-    if view is None or not WHO.get().sees(view.spec.queue):
+    if view is None or not PRINCIPAL.get().sees(view.spec.queue):
         raise refusal(Rejected.UNKNOWN_JOB)
     if view.state != lifecycle.RUNNING or view.attempt != call.body.attempt:
         raise refusal(Rejected.STALE_ATTEMPT)
@@ -254,17 +254,19 @@ def _require_safe_url(payload: bytes, granted: set[str]) -> None:
 
 def secret_warnings(services: Services) -> list[str]:
     """Names the secrets that text in any payload can read, as far as the caller may know them."""
-    state, who = services.raft.state, WHO.get()
+    state, principal = services.raft.state, PRINCIPAL.get()
     if not _expands_text(services):
         return []
     names = [
         without_tenant(row.name)
-        for row in access_views.secrets(state).page(who.prefix, "", Secrets.rows_max)
+        for row in access_views.secrets(state).page(principal.prefix, "", Secrets.rows_max)
         if tasks_of(state, row.name) is None
     ]
     if not names:
         return []
-    return [_warning(names[0] if len(names) == 1 and who.may(ADMIN_TENANT) else "", len(names))]
+    return [
+        _warning(names[0] if len(names) == 1 and principal.may(ADMIN_TENANT) else "", len(names))
+    ]
 
 
 def _warning(name: str, count: int = 1) -> str:

@@ -26,7 +26,7 @@ from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.commands import PurgeDead
 from cluster.machine.feature_level_support import SHARING
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.views import JobFilter
 from cluster.machine.workflows import views as workflow_views
 from quorate.wire.tenants import EncryptionAnswer, EncryptionRequest
@@ -126,7 +126,7 @@ def _named(names: Iterable[str]) -> str:
 async def _forget_dead(services: Services, tenant: str) -> None:
     """Purges the tenant's dead letters, so that a later tenant with the same name cannot read or
     replay them."""
-    own, slices = SomeQueues(beginnings=(prefix_of(tenant),)), Slices(services.clock)
+    own, slices = QueueSet(beginnings=(prefix_of(tenant),)), Slices(services.clock)
     found: list[int] = []
     for part in views.failures(services.raft.state, JobFilter(queues=own)):
         found += [each.id for each in part]

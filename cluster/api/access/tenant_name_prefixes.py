@@ -8,7 +8,7 @@ caller without a tenant sees the full names.
 from __future__ import annotations
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.jobs.name_validation import validation_error
 from cluster.machine.access.tenant_task_names import OF_TENANT, display_name, named
 
@@ -25,18 +25,18 @@ def require_tenant(name: str, pointer: str) -> None:
 
 def with_tenant(name: str) -> str:
     """Adds the caller's tenant prefix to a name from a request. An empty name stays empty."""
-    prefix = WHO.get().prefix
+    prefix = PRINCIPAL.get().prefix
     return prefix + name if name else name
 
 
-def shown_task(name: str) -> str:
+def task_name_for_caller(name: str) -> str:
     """Converts the stored name of a task, or of another subject of a setting, for the caller."""
     if OF_TENANT not in name:
         return without_tenant(name)
-    return display_name(name.removeprefix(named(WHO.get().tenant, "")))
+    return display_name(name.removeprefix(named(PRINCIPAL.get().tenant, "")))
 
 
 def without_tenant(name: str) -> str:
     """Removes the caller's tenant prefix from a stored name. This is the inverse of
     `with_tenant`."""
-    return name.removeprefix(WHO.get().prefix)
+    return name.removeprefix(PRINCIPAL.get().prefix)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import UNLIMITED, count_schedules, submissions_max
 from cluster.api.access.role_permissions import ADMIN, OPERATE_TENANT
 from cluster.api.endpoint_framework import Call, Query, Routes
@@ -61,7 +61,7 @@ def _answer(
 @routes.add("GET", "/v1/tenants", "List the tenants that have keys or quotas", need=OPERATE_TENANT)
 async def list_tenants(call: Call[None, Query]) -> Items[TenantAnswer]:
     services, state = call.services, call.services.raft.state
-    own = WHO.get().tenant
+    own = PRINCIPAL.get().tenant
     seen = [name for name in sorted(access_views.tenants(state)) if own in ("", name)]
     used = await Slices(services.clock).run(access_views.in_queues(state))
     answers = (_answer(services, name, used.get(name, (0, 0))) for name in seen)
@@ -75,7 +75,7 @@ async def list_tenants(call: Call[None, Query]) -> Items[TenantAnswer]:
     need=OPERATE_TENANT,
 )
 async def get_tenant(call: Call[None, Query]) -> TenantAnswer:
-    name, own = call.path("name"), WHO.get().tenant
+    name, own = call.path("name"), PRINCIPAL.get().tenant
     if own not in ("", name):
         raise ProblemError(
             "forbidden",

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import follow_up_queues, queue_scoped_key, require_queue
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.response_decryption import decrypt_payload
@@ -24,10 +24,10 @@ from cluster.api.hooks.triggered_jobs import (
     Options,
     decrypted,
     definition_of,
+    job_for_response,
     read_stored,
     report_missing_key,
     request_of,
-    shown_job,
     start,
     stored_form,
     submitting_principal,
@@ -42,7 +42,7 @@ from cluster.api.jobs.declared_task_defaults import (
 )
 from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.request_to_job_groups import group_alone
+from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.access import views as access_views
@@ -69,12 +69,12 @@ ONE: dict[str, Any] = {"path": "/v1/rules/{name}", "places": {"name": Label}}
 
 def _answer(services: Services, row: Rule) -> RuleView:
     """Builds a rule's response. Condition values are hidden from keys that may not see payloads."""
-    row, sees_values = decrypted(services, row), WHO.get().sees_payloads
+    row, sees_values = decrypted(services, row), PRINCIPAL.get().sees_payloads
     when = [
         ConditionView(each.comparison, each.value if sees_values else None, each.pointer)
         for each in row.when
     ]
-    job, _ = shown_job(row)
+    job, _ = job_for_response(row)
     return RuleView(
         without_tenant(row.name),
         without_tenant(row.event),
@@ -101,22 +101,22 @@ async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
     wanted, name, services = call.body, with_tenant(call.path("name")), call.services
-    table, who = rules(services.raft.state), WHO.get()
+    table, principal = rules(services.raft.state), PRINCIPAL.get()
     old = table.find(name)
     if queues := confining_queues(services):
         wanted.job = with_defaults(services, wanted.job, only=("queue",))
     # `definition_of` checks the queues of follow-up jobs.
     require_queue(with_tenant(wanted.job.queue or "default"))
-    if not who.may(OPERATE_TENANT):
+    if not principal.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
     require_below_count_limit("rules", name, table.by_name, ADDRESSES_MAX)
     definition = definition_of(services, wanted.job, f"rule:{without_tenant(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
-    is_confined = bool(who.queues) and not who.tenant
+    is_confined = bool(principal.queues) and not principal.tenant
     options = Options(keys_per_queue=is_confined and wanted.job.key is not None, queues=queues)
     job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
     when = tuple(Condition(each.pointer, each.op, each.value) for each in wanted.when)
-    row = Rule(name, with_tenant(check_label(wanted.event, "/event")), job, when, who.tenant)
+    row = Rule(name, with_tenant(check_label(wanted.event, "/event")), job, when, principal.tenant)
     if old is None or not _is_stored(services, old, row):
         if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
             row = replace(row, since_ms=old.began_ms)
@@ -140,9 +140,9 @@ def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
     """Checks that a worker's key, or a key restricted to queues, may store this rule. Raises
     ProblemError if the rule belongs to another tenant, or starts jobs in queues that the key may
     not use."""
-    who = WHO.get()
+    principal = PRINCIPAL.get()
     is_tenants_name = prefix_owner(name) in access_views.tenants(services.raft.state)
-    if is_tenants_name and not who.tenant:
+    if is_tenants_name and not principal.tenant:
         raise ProblemError(
             "forbidden",
             f"The rule name {name!r} belongs to the tenant {prefix_owner(name)}. Use a key of that "
@@ -151,7 +151,9 @@ def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
     if old is None:
         return
     queues = queues_in(read_stored(decrypted(services, old)).definition)
-    if old.tenant != who.tenant or not all(who.sees(with_tenant(queue)) for queue in queues):
+    if old.tenant != principal.tenant or not all(
+        principal.sees(with_tenant(queue)) for queue in queues
+    ):
         raise ProblemError(
             "forbidden",
             f"The rule {without_tenant(name)!r} exists, and starts jobs in queues that this "
@@ -170,7 +172,7 @@ async def delete_rule(call: Call[None, Query]) -> None:
 
 def rules_for(services: Services, event: str) -> list[Rule]:
     """Returns the rules of the caller's tenant that match this event name."""
-    tenant = WHO.get().tenant
+    tenant = PRINCIPAL.get().tenant
     table = rules(services.raft.state)
     return [row for row in table.rows() if row.tenant == tenant and _is_about(row, event)]
 
@@ -195,10 +197,10 @@ async def start_jobs(
     fitting = [decrypted(services, row) for row in matching(services, fitting, payload)]
     if not fitting:
         return []
-    who, body, groups, keys = WHO.get(), msgspec.Raw(payload), [], []
+    principal, body, groups, keys = PRINCIPAL.get(), msgspec.Raw(payload), [], []
     try:
         for row in fitting:
-            WHO.set(submitting_principal("rule", row.name, row.tenant))
+            PRINCIPAL.set(submitting_principal("rule", row.name, row.tenant))
             definition, options = read_stored(row)
             request = request_of(
                 definition, without_tenant(event), body, f"rule:{without_tenant(row.name)}"
@@ -209,8 +211,8 @@ async def start_jobs(
                 request.unique_key = queue_scoped_key(
                     request.queue or "default", request.unique_key
                 )
-            groups.append(group_alone(request, services.clock.now_ms(), services.settings))
-            if not all(map(who.sees, (groups[-1].spec.queue, *follow_up_queues(groups[-1])))):
+            groups.append(single_job_group(request, services.clock.now_ms(), services.settings))
+            if not all(map(principal.sees, (groups[-1].spec.queue, *follow_up_queues(groups[-1])))):
                 raise ProblemError(
                     "forbidden",
                     f"Rule {without_tenant(row.name)!r} would start a job for this event in "
@@ -221,7 +223,7 @@ async def start_jobs(
             keys.append(extras_of(request))
         return [*map(str, ids_of(await start(services, groups, key, keys)))]
     finally:
-        WHO.set(who)
+        PRINCIPAL.set(principal)
 
 
 async def start_late(services: Services, known: Iterable[Rule], event: Event) -> list[str]:
@@ -232,7 +234,7 @@ async def start_late(services: Services, known: Iterable[Rule], event: Event) ->
     for row in rules_for(services, event.name):
         if row.name not in names and row.began_ms <= event.sent_ms:
             try:
-                job_ids += await _start_kept(services, row, event)
+                job_ids += await _start_for_retained_event(services, row, event)
             except ProblemError as problem:
                 # The event is already delivered. Treat it as sent before a rule that the caller may
                 # not trigger.
@@ -255,10 +257,10 @@ async def _start_past(services: Services, name: str) -> None:
         and tenant_of(each.name) not in tenants
     ]
     for event in kept[-PAST_MAX:]:
-        await _start_kept(services, row, event)
+        await _start_for_retained_event(services, row, event)
 
 
-async def _start_kept(services: Services, row: Rule, event: Event) -> list[str]:
+async def _start_for_retained_event(services: Services, row: Rule, event: Event) -> list[str]:
     """Starts the rule's job for a retained event, at most once while the event is retained."""
     ttl_ms = max(event.expires_ms - services.raft.state.now_ms, 0) + KNOWN_LONGER_MS
     key = RequestKey(f"{KEY} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms)

@@ -21,7 +21,7 @@ from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import group_alone
+from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.jobs.write_route_helpers import RequestKey, earlier_result_if_full, submit
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
@@ -60,7 +60,7 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
     request = _request(job, b"null")
     request.unique_key = None if job.key is None else "any"
     require_rules(request, "/job")
-    group_alone(request, services.clock.now_ms(), services.settings)
+    single_job_group(request, services.clock.now_ms(), services.settings)
     extras_of(request)
     default = StartedRequest(name="")
     given = {
@@ -231,7 +231,7 @@ def read_stored(row: Hook | Rule) -> Stored:
     return Stored(encode_json(fields), options)
 
 
-def shown_job(row: Hook | Rule) -> tuple[dict[str, Any], Options]:
+def job_for_response(row: Hook | Rule) -> tuple[dict[str, Any], Options]:
     """Returns the job and options of a decrypted row, for a response. One bad row must not break a
     list: earlier releases stored numbers such as 1e999, and a job that cannot be read is shown
     empty."""

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from cluster.actors.payloads.encryption_envelopes import MARK, escape_plaintext
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.secrets import secret_value
@@ -44,10 +44,10 @@ from cluster.api.hooks.triggered_jobs import (
     Options,
     decrypted,
     definition_of,
+    job_for_response,
     read_stored,
     report_missing_key,
     request_of,
-    shown_job,
     start,
     stored_form,
     submitting_principal,
@@ -58,7 +58,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import extras_of
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import group_alone
+from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
 from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine import views
@@ -104,7 +104,7 @@ class Counters(dict[str, Counts]):
 
 def _answer(call: Call[Any, Any], row: Hook) -> HookView:
     counts = call.singleton(Counters).get(row.name) or Counts()
-    job, options = shown_job(decrypted(call.services, row))
+    job, options = job_for_response(decrypted(call.services, row))
     return HookView(
         without_tenant(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
         len(row.secrets) > 1, counts.refused, counts.refusal, row.version,
@@ -134,7 +134,7 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
     options = Options(wanted.deduplicate_by, wanted.headers)
     job = stored_form(services, definition, options, "`deduplicate_by` and `headers` need")
     secrets = tuple(OWN_REFERENCE.sub(_owned, each) for each in given)
-    row = Hook(name, wanted.sender, secrets, job, tuple(wanted.events), WHO.get().tenant)
+    row = Hook(name, wanted.sender, secrets, job, tuple(wanted.events), PRINCIPAL.get().tenant)
     for secret in row.secrets:
         if len(secret) > SECRET_CHARACTERS_MAX:
             raise validation_error(
@@ -188,7 +188,7 @@ async def deliver(call: Call[None, Query]) -> web.Response:
     if reason := _reason_to_ignore(row, delivery, data):
         answer = _ignored(counts, reason, challenge=delivery.challenge)
     else:
-        WHO.set(submitting_principal("hook", row.name, row.tenant))
+        PRINCIPAL.set(submitting_principal("hook", row.name, row.tenant))
         answer = await _start(services, row, received, delivery, counts)
     return (
         web.Response() if delivery.empty_reply else respond(escape_plaintext(encode_json(answer)))
@@ -254,7 +254,7 @@ async def _start(
     delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id
     key = _legacy_key(services, row, delivery) or _key_of(row, delivery_id)
     request = with_defaults(services, request)
-    group = group_alone(request, services.clock.now_ms(), services.settings)
+    group = single_job_group(request, services.clock.now_ms(), services.settings)
     result = await start(services, [group], key, [extras_of(request)])
     job_id = ids_of(result)[0]
     if not job_id:

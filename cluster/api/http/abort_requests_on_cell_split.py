@@ -61,8 +61,8 @@ class Interruption:
 
     def _tenant_of(self, request: web.Request) -> str:
         credential = credential_in(request.headers)
-        who = self._keyring.find(credential, or_ended=True) if credential else None
-        return "" if who is None else who.tenant
+        principal = self._keyring.find(credential, or_ended=True) if credential else None
+        return "" if principal is None else principal.tenant
 
 
 def _close(request: web.Request, task: asyncio.Task[Any] | None) -> None:

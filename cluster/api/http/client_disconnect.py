@@ -15,11 +15,11 @@ from aiohttp import web
 _WHEN_LEFT: web.RequestKey[list[Callable[[], object]]] = web.RequestKey("when_left", list)
 
 
-class ClientLeftError(ConnectionError):
+class ClientDisconnectedError(ConnectionError):
     """The client disconnected before the response was sent."""
 
 
-def when_left(request: web.Request, call: Callable[[], object]) -> None:
+def on_client_disconnect(request: web.Request, call: Callable[[], object]) -> None:
     """Registers a callback that runs if the client disconnects before it has its response."""
     request.setdefault(_WHEN_LEFT, []).append(call)
 
@@ -34,7 +34,7 @@ def notify_disconnect(request: web.BaseRequest) -> None:
 async def while_connected(request: web.Request) -> AsyncIterator[None]:
     """Interrupts the enclosed block with ClientLeftError when the client disconnects."""
     if request.transport is None:
-        raise ClientLeftError
+        raise ClientDisconnectedError
     limit = asyncio.timeout(None)
     is_inside = True
 
@@ -42,7 +42,7 @@ async def while_connected(request: web.Request) -> AsyncIterator[None]:
         if is_inside:
             limit.reschedule(0.0)
 
-    when_left(request, leave)
+    on_client_disconnect(request, leave)
     try:
         async with limit:
             try:
@@ -51,5 +51,5 @@ async def while_connected(request: web.Request) -> AsyncIterator[None]:
                 is_inside = False
     except TimeoutError:
         if limit.expired():
-            raise ClientLeftError from None
+            raise ClientDisconnectedError from None
         raise

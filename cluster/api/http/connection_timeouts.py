@@ -69,7 +69,7 @@ class Connection(web.RequestHandler):
 
     __slots__ = (
         *(
-            "_left_bytes",
+            "_request_bytes_left",
             "_malformed",
             "_stall_timer",
             "_shortcut",
@@ -92,7 +92,7 @@ class Connection(web.RequestHandler):
         self._malformed = malformed
         self._shortcut = shortcut
         self._stays_for = stays_for
-        self._left_bytes = -1  # unread bytes of the latest request; -1 before the first
+        self._request_bytes_left = -1  # unread bytes of the latest request; -1 before the first
         self._has_received_data = False  # whether data arrived since the last check
         self._stall_timer: asyncio.TimerHandle | None = None  # None while idle between requests
         self._unread_bytes = sys.maxsize  # the write buffer's size at the last check
@@ -108,7 +108,7 @@ class Connection(web.RequestHandler):
             self._stall_timer = self._loop.call_later(SILENT_S, self._check_stalled)
 
     def _hands_over(self, shortcut: FastPath, data: bytes) -> bool:
-        left_bytes = self._left_bytes
+        left_bytes = self._request_bytes_left
         waits = self._waiter is not None and not (self._messages or self._close)
         suits = (
             left_bytes == 0
@@ -128,8 +128,8 @@ class Connection(web.RequestHandler):
             end = data.find(HEAD_END, 0, HEAD_BYTES_MAX)
             length = body_length(data[:end]) if end > 0 else None
             left_bytes = -1 if length is None else end + len(HEAD_END) + length
-        self._left_bytes = left_bytes - len(data)
-        if self._left_bytes < 0:  # The start of the next request is no longer known.
+        self._request_bytes_left = left_bytes - len(data)
+        if self._request_bytes_left < 0:  # The start of the next request is no longer known.
             self._shortcut = None
         return False
 

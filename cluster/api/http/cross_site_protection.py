@@ -30,14 +30,14 @@ class Origins:
         self._names = (_name(settings.advertise_http), _name(settings.http))
         self._is_private = is_loopback(settings.http)
 
-    def answers_to(self, host: str) -> bool:
+    def accepts_host(self, host: str) -> bool:
         """Returns whether this node accepts `host` as a Host header."""
         return not self._is_private or _is_own(host, self._names)
 
     def check(self, request: web.Request) -> None:
         """Raises cross_origin if the request has a foreign Host or comes from another site."""
         host = request.headers.get("Host")
-        if host is not None and not self.answers_to(host):
+        if host is not None and not self.accepts_host(host):
             raise ProblemError(
                 "cross_origin",
                 f"this node is not called {host:.200}, which is the request's Host header: use the "

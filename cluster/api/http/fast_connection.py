@@ -135,37 +135,37 @@ class FastConnection(asyncio.Protocol):
     def _start_request(self) -> None:
         """Starts the first request in the buffer, or returns if its body is incomplete."""
         received = self._received
-        end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
-        if end > 0 and received[0] == _GET:
-            self._request_length = end + len(HEAD_END)
-            request = parse_wait_head(received[:end])
+        head_end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
+        if head_end > 0 and received[0] == _GET:
+            self._request_length = head_end + len(HEAD_END)
+            request = parse_wait_head(received[:head_end])
             if request is None or not self._handler.try_wait(request, self._respond):
                 self._request_length = 0
                 self._hand_over(is_refused=request is not None)
             return
-        head = parse_submission_head(received[:end]) if end > 0 else None
+        head = parse_submission_head(received[:head_end]) if head_end > 0 else None
         if head is None or head.length > self._handler.body_bytes_max:
             self._hand_over()
             return
-        start = end + len(HEAD_END)
-        stop = start + head.length
-        if len(received) < stop:
+        body_start = head_end + len(HEAD_END)
+        body_end = body_start + head.length
+        if len(received) < body_end:
             return
-        self._request_length = stop
-        if not self._handler.try_submit(head, received[start:stop], self._respond):
+        self._request_length = body_end
+        if not self._handler.try_submit(head, received[body_start:body_end], self._respond):
             self._request_length = 0
             self._hand_over(is_refused=True)
 
-    def _respond(self, answer: bytes | None) -> None:
+    def _respond(self, response: bytes | None) -> None:
         length, self._request_length = self._request_length, 0
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if answer is None:
+        if response is None:
             self._hand_over(is_refused=self._received[0] != _GET)
             return
         self._received = self._received[length:]
-        transport.write(answer)
+        transport.write(response)
         if self._is_closing:
             transport.close()
         elif self._received:

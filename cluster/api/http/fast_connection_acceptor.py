@@ -18,7 +18,7 @@ from aiohttp import web
 
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import NotLeader, Services
-from cluster.api.access.principals import WHO, Keyring, Principal
+from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.api.access.queue_scope import request_key_of
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.response_decryption import decrypt_payload
@@ -27,7 +27,7 @@ from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusa
 from cluster.api.http.connection_timeouts import Connection, MalformedRequestLog
 from cluster.api.http.cross_site_protection import Origins
 from cluster.api.http.fast_connection import FastConnection, FastConnections, Reply
-from cluster.api.http.fast_result_waits import JobWaits
+from cluster.api.http.fast_result_waits import JobLongPolls
 from cluster.api.http.minimal_http import (
     BACKLOG,
     BATCH_PATH,
@@ -89,18 +89,18 @@ class Acceptor:
     body_bytes_max = 256 << 10  # The ordinary server reads larger bodies in chunks.
 
     def __init__(
-        self, services: Services, server: web.Server, submissions: SubmissionQuotas | None = None
+        self, services: Services, server: web.Server, rate_limits: SubmissionQuotas | None = None
     ) -> None:
-        """Sets up the acceptor. `submissions` is the per-tenant rate limiter, shared with the
+        """Sets up the acceptor. `rate_limits` is the per-tenant rate limiter, shared with the
         ordinary server."""
         self._services = services
         self._server = server
         self._keyring = Keyring.of(services)
         self._origins = Origins(services.settings)
-        self._rate_limits = submissions or SubmissionQuotas()
+        self._rate_limits = rate_limits or SubmissionQuotas()
         self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
-        self._plans = PlanCache(services)
-        self.waits = JobWaits(services, self._keyring)
+        self._options_cache = PlanCache(services)
+        self.waits = JobLongPolls(services, self._keyring)
         self._fast_connections = FastConnections()
         self._listener: asyncio.Server | None = None
         self._history_lookups: set[asyncio.Task[None]] = set()
@@ -181,20 +181,24 @@ class Acceptor:
         connection.data_received(received)
 
     def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
-        return self._origins.answers_to(request.host) and self.waits.try_wait(request, reply)
+        return self._origins.accepts_host(request.host) and self.waits.try_wait(request, reply)
 
     def on_disconnect(self, reply: Reply) -> None:
         self.waits.forget(reply)
 
     def try_submit(self, head: SubmissionHead, body: bytes, reply: Reply) -> bool:
-        who = self._keyring.submitter(head.credential)
-        if who is None:
+        principal = self._keyring.submitter(head.credential)
+        if principal is None:
             return False
-        WHO.set(who)
+        PRINCIPAL.set(principal)
         services = self._services
         try:
-            if head.request_key and (planned := self._plans.read(who, head, body)) is not None:
-                return self._submit_planned(who, head, body, planned, reply)
+            if (
+                head.request_key
+                and (validated := self._options_cache.decode_single_job(principal, head, body))
+                is not None
+            ):
+                return self._submit_validated(principal, head, body, validated, reply)
             # The cache does not cover this request, so all of it is decoded and validated.
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
             submission = read_fast_submission(
@@ -202,24 +206,24 @@ class Acceptor:
             )
         except Exception:
             return False  # The ordinary server hits the same error and reports it.
-        return submission is not None and self._submit(who, submission, reply)
+        return submission is not None and self._submit(principal, submission, reply)
 
-    def _submit_planned(
+    def _submit_validated(
         self,
-        who: Principal,
+        principal: Principal,
         head: SubmissionHead,
         body: bytes,
-        planned: tuple[JobGroup, Sequence[Quota]],
+        validated: tuple[JobGroup, Sequence[Quota]],
         reply: Reply,
     ) -> bool:
         """Submits one job whose options are already validated. If this raises or returns False,
         nothing was submitted."""
-        services, (group, quotas) = self._services, planned
-        if not self._origins.answers_to(head.host) or admission_error(
+        services, (group, quotas) = self._services, validated
+        if not self._origins.accepts_host(head.host) or admission_error(
             services, group.spec.queue, 1
         ):
             return False
-        self._rate_limits.require(services, who, head.length)
+        self._rate_limits.require(services, principal, head.length)
         key, fingerprint = request_key_of(head.request_key), fingerprint_of(_POST_BATCH, body)
         command = SubmitJobs([group], key, fingerprint, head.key_ttl_ms(self._key_ttl_max_s))
         if quotas and not services.quota_reservations.try_reserve(quotas):
@@ -229,14 +233,14 @@ class Acceptor:
         except BaseException:
             services.quota_reservations.end(quotas)
             raise
-        self._rate_limits.record_usage(who, head.length)
+        self._rate_limits.record_usage(principal, head.length)
         self.submitted_total += 1
-        future.add_done_callback(partial(self._respond_with_id, who, head, quotas, reply))
+        future.add_done_callback(partial(self._respond_with_id, principal, head, quotas, reply))
         return True
 
     def _respond_with_id(
         self,
-        who: Principal,
+        principal: Principal,
         head: SubmissionHead,
         quotas: Sequence[Quota],
         reply: Reply,
@@ -247,35 +251,39 @@ class Acceptor:
             self._services.quota_reservations.end(quotas)
         result = future.exception() or future.result()
         if type(result) is not Submitted or result.replayed or head.is_minimal:
-            self._respond(who, head, reply, future)
+            self._respond(principal, head, reply, future)
             return
         raft = self._services.raft
-        fields = common_headers(raft.applied_index, raft.leader_http)
-        reply(json_response(b"201 Created", fields, b'{"ids":["%d"],"errors":[]}' % result.first))
+        headers = common_headers(raft.applied_index, raft.leader_http)
+        reply(json_response(b"201 Created", headers, b'{"ids":["%d"],"errors":[]}' % result.first))
 
-    def _submit(self, who: Principal, submission: FastSubmission, reply: Reply) -> bool:
-        if not self._origins.answers_to(submission.head.host):
+    def _submit(self, principal: Principal, submission: FastSubmission, reply: Reply) -> bool:
+        if not self._origins.accepts_host(submission.head.host):
             return False
         try:
-            self._rate_limits.require(self._services, who, submission.size)
+            self._rate_limits.require(self._services, principal, submission.size)
             if submission.given is not None and not fill_defaults(self._services, submission):
                 return False
             future = submit_fast(self._services, submission)
         except Exception:
             # Nothing was submitted. The ordinary server rejects it or waits for quota.
             return False
-        self._rate_limits.record_usage(who, submission.size)
+        self._rate_limits.record_usage(principal, submission.size)
         self.submitted_total += 1
-        future.add_done_callback(partial(self._respond, who, submission.head, reply))
+        future.add_done_callback(partial(self._respond, principal, submission.head, reply))
         return True
 
     def _respond(
-        self, who: Principal, head: SubmissionHead, reply: Reply, future: asyncio.Future[Outcome]
+        self,
+        principal: Principal,
+        head: SubmissionHead,
+        reply: Reply,
+        future: asyncio.Future[Outcome],
     ) -> None:
         error = future.exception()
         if isinstance(error, NotLeader):
             self._pass_to_server(
-                who, head, reply
+                principal, head, reply
             )  # Nothing was applied, so the new leader can take it.
         elif error is not None:
             reply(self._error_response(error, head.path))
@@ -287,15 +295,15 @@ class Acceptor:
                 self._respond_with_job(reply, result.first)
             elif result.replayed:
                 self._pass_to_server(
-                    who, head, reply
+                    principal, head, reply
                 )  # It looks up what was accepted the first time.
             else:
                 headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
                 reply(http_response(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
 
-    def _pass_to_server(self, who: Principal, head: SubmissionHead, reply: Reply) -> None:
+    def _pass_to_server(self, principal: Principal, head: SubmissionHead, reply: Reply) -> None:
         """Passes a request to the ordinary server and undoes its count, as it is counted again."""
-        self._rate_limits.refund(who, head.length)
+        self._rate_limits.refund(principal, head.length)
         reply(None)
 
     def _respond_with_job(self, reply: Reply, job_id: int) -> None:

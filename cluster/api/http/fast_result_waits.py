@@ -11,7 +11,7 @@ import logging
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import CHECK_INTERVAL_S
-from cluster.api.access.principals import WHO, Keyring, Principal
+from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.api.access.response_decryption import AT_ONCE_BYTES, decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.http.fast_connection import Reply
@@ -24,7 +24,7 @@ from cluster.machine.views import JobView
 log = logging.getLogger("quorate.api")
 
 
-class JobWaits:
+class JobLongPolls:
     """The long polls for jobs on one listener. They share one timer, which checks every
     CHECK_INTERVAL_S that their API keys are still valid. Only a long poll that times out before the
     next check gets its own timer."""
@@ -32,68 +32,70 @@ class JobWaits:
     def __init__(self, services: Services, keyring: Keyring) -> None:
         self._services = services
         self._keyring = keyring
-        self._waiting: dict[Reply, _LongPoll] = {}
-        self._check: asyncio.TimerHandle | None = None
+        self._polls: dict[Reply, _LongPoll] = {}
+        self._check_timer: asyncio.TimerHandle | None = None
         self.answered_total = 0
 
     def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
         """Holds the request until the job finishes or the wait times out, and then calls `reply`.
         Returns False, without calling `reply`, if the ordinary server has to answer."""
-        services, who = self._services, self._authorized_reader(request.credential)
-        if who is None or not services.raft.is_leader:
+        services, principal = self._services, self._authorized_reader(request.credential)
+        if principal is None or not services.raft.is_leader:
             return False
         loop, job_id = asyncio.get_running_loop(), request.job_id
         job = services.raft.state.tables.jobs.get(job_id) if request.seconds else None
         if job is None:  # The job is finished or unknown, or the client does not want to wait.
             loop.call_soon(self._respond, request, reply)
             return True
-        if not who.sees(job.kind.spec.queue):
+        if not principal.sees(job.spec_row.spec.queue):
             return False
-        waiting = self._waiting[reply] = _LongPoll(self, request, reply, loop)
-        services.waiters.watch(job_id, waiting)  # Continues in `_LongPoll.set_result`.
-        if self._check is None:
-            self._check = loop.call_later(CHECK_INTERVAL_S, self._check_all)
+        poll = self._polls[reply] = _LongPoll(self, request, reply, loop)
+        services.waiters.watch(job_id, poll)  # Continues in `_LongPoll.set_result`.
+        if self._check_timer is None:
+            self._check_timer = loop.call_later(CHECK_INTERVAL_S, self._check_all)
         if request.seconds <= CHECK_INTERVAL_S:
-            waiting.start_timer()
+            poll.start_timer()
         return True
 
     def forget(self, reply: Reply) -> None:
         """Stops tracking a request whose client has left or that is being answered."""
-        waiting = self._waiting.pop(reply, None)
-        if waiting is not None:
-            self._services.waiters.unwatch(waiting.request.job_id, waiting)
-            if waiting.timer is not None:
-                waiting.timer.cancel()
+        poll = self._polls.pop(reply, None)
+        if poll is not None:
+            self._services.waiters.unwatch(poll.request.job_id, poll)
+            if poll.timer is not None:
+                poll.timer.cancel()
 
-    def end(self, waiting: _LongPoll) -> None:
+    def finish(self, poll: _LongPoll) -> None:
         """Answers with the job as it is now, unless the request is over already."""
-        if self._waiting.get(waiting.reply) is waiting:
-            self.forget(waiting.reply)
-            self._respond(waiting.request, waiting.reply)
+        if self._polls.get(poll.reply) is poll:
+            self.forget(poll.reply)
+            self._respond(poll.request, poll.reply)
 
     def close(self) -> None:
         """Ends all waits early, so that their clients ask another node."""
-        for waiting in list(self._waiting.values()):
-            self.end(waiting)
-        if self._check is not None:
-            self._check.cancel()
-            self._check = None
+        for poll in list(self._polls.values()):
+            self.finish(poll)
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+            self._check_timer = None
 
     def _check_all(self) -> None:
         loop = asyncio.get_running_loop()
-        self._check = loop.call_later(CHECK_INTERVAL_S, self._check_all) if self._waiting else None
+        self._check_timer = (
+            loop.call_later(CHECK_INTERVAL_S, self._check_all) if self._polls else None
+        )
         next_check_at = loop.time() + CHECK_INTERVAL_S
-        for waiting in list(self._waiting.values()):
-            if self._authorized_reader(waiting.request.credential) is None:
-                self.end(waiting)  # The ordinary server then refuses the key.
-            elif waiting.ends_at <= next_check_at and waiting.timer is None:
-                waiting.start_timer()
+        for poll in list(self._polls.values()):
+            if self._authorized_reader(poll.request.credential) is None:
+                self.finish(poll)  # The ordinary server then refuses the key.
+            elif poll.ends_at <= next_check_at and poll.timer is None:
+                poll.start_timer()
 
     def _authorized_reader(self, credential: str) -> Principal | None:
-        who = self._keyring.holder(credential)
-        if who is None or who.is_foreign:
+        principal = self._keyring.holder(credential)
+        if principal is None or principal.is_foreign:
             return None
-        return who if who.sees_payloads and who.may(READ_QUEUE) else None
+        return principal if principal.sees_payloads and principal.may(READ_QUEUE) else None
 
     def _respond(self, request: WaitRequest, reply: Reply) -> None:
         try:
@@ -108,19 +110,24 @@ class JobWaits:
         reply(rendered)
 
     def _render(self, request: WaitRequest) -> bytes | None:
-        services, who = self._services, self._authorized_reader(request.credential)
+        services, principal = self._services, self._authorized_reader(request.credential)
         view = find_in_memory(services, request.job_id)
-        if who is None or view is None or not who.sees(view.spec.queue) or _is_large(view):
+        if (
+            principal is None
+            or view is None
+            or not principal.sees(view.spec.queue)
+            or _is_large(view)
+        ):
             return None
-        WHO.set(who)
+        PRINCIPAL.set(principal)
         body = decrypt_payload(services, encode_json(job_response(services, view)))
         raft = services.raft
-        fields = common_headers(raft.applied_index, raft.leader_http)
+        headers = common_headers(raft.applied_index, raft.leader_http)
         if version := wait_reasons.version(raft.state, request.job_id):
-            fields += f'ETag: "{version}"\r\n'.encode()
+            headers += f'ETag: "{version}"\r\n'.encode()
         services.metrics.count_read("leader")
         self.answered_total += 1
-        return json_response(b"200 OK", fields, body)
+        return json_response(b"200 OK", headers, body)
 
 
 def _is_large(view: JobView) -> bool:
@@ -136,7 +143,11 @@ class _LongPoll:
     __slots__ = ("_loop", "_owner", "ends_at", "reply", "request", "timer")
 
     def __init__(
-        self, owner: JobWaits, request: WaitRequest, reply: Reply, loop: asyncio.AbstractEventLoop
+        self,
+        owner: JobLongPolls,
+        request: WaitRequest,
+        reply: Reply,
+        loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._owner = owner
         self._loop = loop
@@ -146,11 +157,11 @@ class _LongPoll:
         self.timer: asyncio.TimerHandle | None = None
 
     def start_timer(self) -> None:
-        self.timer = self._loop.call_at(self.ends_at, self._owner.end, self)
+        self.timer = self._loop.call_at(self.ends_at, self._owner.finish, self)
 
     def done(self) -> bool:
         return False
 
     def set_result(self, result: None, /) -> None:
         # Deferred by one loop iteration, because the history may not have the finished job yet.
-        self._loop.call_soon(self._owner.end, self)
+        self._loop.call_soon(self._owner.finish, self)

@@ -27,7 +27,7 @@ from cluster.api.endpoint_framework import (
     ReadQuery,
 )
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
-from cluster.api.http.client_disconnect import ClientLeftError, while_connected
+from cluster.api.http.client_disconnect import ClientDisconnectedError, while_connected
 from cluster.api.http.consistency import LEVELS, read_barrier
 from cluster.api.http.tls import peer_context
 from cluster.api.jobs.finished_job_peer_lookup import (
@@ -215,7 +215,7 @@ class Forwarding:
                 return await handler(request)
             try:
                 return await send_on(request, endpoint, leader, headers, self._waiting)
-            except ClientLeftError:
+            except ClientDisconnectedError:
                 raise
             except (*NEVER_SENT, HandedOverError):
                 pass

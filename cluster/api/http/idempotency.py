@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from aiohttp import web
 
-from cluster.actors.proposals.proposer import REQUEST_MARK, RequestMark
+from cluster.actors.proposals.proposer import IDEMPOTENCY_RECORD, IdempotencyRecord
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.errors import KINDS, ProblemError, problem_of, refusal
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import SubmitJobs
@@ -58,7 +58,7 @@ class Answers:
 
     def __init__(self) -> None:
         self._running: dict[str, asyncio.Event] = {}
-        self._kept: dict[str, _Answer] = {}  # the oldest first
+        self._by_key: dict[str, _Answer] = {}  # the oldest first
         self._bytes = 0
 
     async def run_once(
@@ -71,7 +71,7 @@ class Answers:
         """Runs `handle` once per idempotency key. A repeat gets the first response again."""
         if not (given := idempotency_key(request)):
             return await handle()
-        scope = "\n".join((WHO.get().id, request.path, given))
+        scope = "\n".join((PRINCIPAL.get().id, request.path, given))
         key = "\x1f" + hashlib.sha256(scope.encode(errors="replace")).hexdigest()[:32]
         while (running := self._running.get(key)) is not None:
             await running.wait()
@@ -90,8 +90,8 @@ class Answers:
     ) -> web.Response:
         key = mark.request_key
         outcome = _Answer(mark.fingerprint, services.clock.now_ms() + mark.request_ttl_ms)
-        pending = RequestMark(mark)
-        token = REQUEST_MARK.set(pending)
+        pending = IdempotencyRecord(mark)
+        token = IDEMPOTENCY_RECORD.set(pending)
         try:
             answer = await handle()
             if pending.command is not None:
@@ -108,12 +108,12 @@ class Answers:
             return answer
         finally:
             pending.command = None
-            REQUEST_MARK.reset(token)
+            IDEMPOTENCY_RECORD.reset(token)
 
     async def _earlier_answer(self, services: Services, mark: SubmitJobs) -> web.Response | None:
         """Returns the response to repeat, or None if the request should be handled. Raises
         ProblemError if the request was already applied and its response is gone."""
-        kept = self._kept.get(mark.request_key)
+        kept = self._by_key.get(mark.request_key)
         if kept is not None and kept.expires_ms > services.clock.now_ms():
             if kept.fingerprint != mark.fingerprint:
                 raise refusal(Rejected.KEY_MISMATCH)
@@ -138,13 +138,13 @@ class Answers:
 
     def _keep(self, key: str, answer: _Answer) -> None:
         self._forget(key)
-        self._kept[key] = answer
+        self._by_key[key] = answer
         self._bytes += ENTRY_BYTES + len(answer.body)
         while self._bytes > ANSWERS_BYTES_MAX:
-            self._forget(next(iter(self._kept)))
+            self._forget(next(iter(self._by_key)))
 
     def _forget(self, key: str) -> None:
-        if (answer := self._kept.pop(key, None)) is not None:
+        if (answer := self._by_key.pop(key, None)) is not None:
             self._bytes -= ENTRY_BYTES + len(answer.body)
 
 

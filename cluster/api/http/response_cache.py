@@ -14,7 +14,7 @@ from typing import NamedTuple
 from aiohttp import hdrs, web
 from aiohttp.typedefs import Handler
 
-from cluster.api.access.principals import WHO, Principal
+from cluster.api.access.principals import PRINCIPAL, Principal
 
 ANSWERS_MAX = 64
 BODY_BYTES_MAX = 256 << 10
@@ -34,7 +34,7 @@ class _CachedResponse(NamedTuple):
 
 class SharedAnswers:
     def __init__(self) -> None:
-        self._kept: OrderedDict[CacheKey, _CachedResponse] = OrderedDict()
+        self._responses: OrderedDict[CacheKey, _CachedResponse] = OrderedDict()
         self._asked: dict[CacheKey, asyncio.Future[None]] = {}
 
     @web.middleware
@@ -46,11 +46,11 @@ class SharedAnswers:
         if found is None:
             return await handler(request)
         age_s = min(int(found[1]), AGE_SECONDS_MAX)
-        cache_key = WHO.get(), request.path_qs, request.headers.get(hdrs.ACCEPT, "")
+        cache_key = PRINCIPAL.get(), request.path_qs, request.headers.get(hdrs.ACCEPT, "")
         if (asked := self._asked.get(cache_key)) is not None:
             await asyncio.wait((asked,))
         loop = asyncio.get_running_loop()
-        kept = self._kept.get(cache_key)
+        kept = self._responses.get(cache_key)
         if kept is not None and loop.time() - kept.at <= age_s:
             return _copy_response(kept.answer)
         return await self._ask(cache_key, request, handler)
@@ -70,10 +70,10 @@ class SharedAnswers:
         body = answer.body if type(answer) is web.Response else None
         if answer.status == 200 and isinstance(body, bytes) and len(body) <= BODY_BYTES_MAX:
             assert isinstance(answer, web.Response)
-            self._kept[cache_key] = _CachedResponse(at, answer)
-            self._kept.move_to_end(cache_key)
-            if len(self._kept) > ANSWERS_MAX:
-                self._kept.popitem(last=False)
+            self._responses[cache_key] = _CachedResponse(at, answer)
+            self._responses.move_to_end(cache_key)
+            if len(self._responses) > ANSWERS_MAX:
+                self._responses.popitem(last=False)
         return answer
 
 

@@ -14,7 +14,7 @@ from aiohttp import web
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, as_utf8, media_type
 from quorate.wire.parsing import secret_references_in_requests as markers
-from quorate.wire.parsing.stored_secret_references import EXPLICIT, without_explicit
+from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET, without_explicit
 
 AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
 
@@ -22,7 +22,7 @@ AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
 def needs_resolving(request: web.Request, raw: bytes) -> bool:
     """Returns whether the body may have explicit references. A zero byte near the start means
     UTF-16 or UTF-32, in which a byte search would miss them."""
-    return raw.find(EXPLICIT) >= 0 or markers.HEADER in request.headers or 0 in raw[:4]
+    return raw.find(EXPLICIT_SECRET) >= 0 or markers.HEADER in request.headers or 0 in raw[:4]
 
 
 async def resolved_body(request: web.Request, raw: bytes) -> bytes:

@@ -9,7 +9,7 @@ from functools import partial
 
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import queue_problem
 from cluster.api.access.quota_enforcement import jobs_quota
 from cluster.api.access.tenant_name_prefixes import without_tenant
@@ -58,8 +58,8 @@ def quotas_of(services: Services, jobs: int, wanted: Mapping[str, int]) -> list[
     default queue limit is not reserved: it only protects memory, where a small excess is
     harmless.
     """
-    who, controls = WHO.get(), services.raft.state.tables.controls.queues
-    own = jobs_quota(services, who, jobs) if who.tenant and jobs else None
+    principal, controls = PRINCIPAL.get(), services.raft.state.tables.controls.queues
+    own = jobs_quota(services, principal, jobs) if principal.tenant and jobs else None
     quotas = [] if own is None else [own]
     bounded: Iterable[str] = wanted
     if services.settings.queue_jobs_max == QUEUE_JOBS_MAX:
@@ -71,7 +71,7 @@ def quotas_of(services: Services, jobs: int, wanted: Mapping[str, int]) -> list[
     return quotas
 
 
-def room_for_jobs(
+def reserve_job_quota(
     services: Services, jobs: int, wanted: Mapping[str, int] | None = None
 ) -> AbstractAsyncContextManager[None]:
     """Returns a context manager that reserves quota for `jobs` more pending jobs of the tenant.

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_of
 from cluster.api.access.queue_scope import scope_unique_keys
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
@@ -24,7 +24,7 @@ from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import CHECKS_MAX, with_known_jobs
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
-from cluster.api.jobs.request_to_job_groups import callback_of, group_alone
+from cluster.api.jobs.request_to_job_groups import callback_of, single_job_group
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
 from cluster.api.jobs.write_route_helpers import propose
@@ -93,22 +93,24 @@ async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call
 def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
     """Sets the current principal to act for the job `caller`. A shared worker runs the jobs of
     several tenants, and each job's calls, events and questions must stay within its own tenant."""
-    who = WHO.get()
-    found = who._replace(label=f"job {caller}")
+    principal = PRINCIPAL.get()
+    found = principal._replace(label=f"job {caller}")
     tenant = services.data_keys.owner_of(queue)
-    if not who.tenant and tenant != NO_TENANT:
+    if not principal.tenant and tenant != NO_TENANT:
         prefix = prefix_of(tenant)
         queues = frozenset((f"{prefix}*",))
-        if who.queues and not prefix.startswith(who.beginnings):
+        if principal.queues and not prefix.startswith(principal.beginnings):
             # The worker's key is limited to some of the tenant's queues, and so are its jobs.
-            queues = frozenset(each for each in who.queues if each.startswith(prefix)) or NO_QUEUE
+            queues = (
+                frozenset(each for each in principal.queues if each.startswith(prefix)) or NO_QUEUE
+            )
         beginnings = tuple(each[:-1] for each in queues if each.endswith("*"))
         found = found._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
-    token = WHO.set(found)
+    token = PRINCIPAL.set(found)
     try:
         yield
     finally:
-        WHO.reset(token)
+        PRINCIPAL.reset(token)
 
 
 async def _command(services: Services, move: wire.Move) -> Call:
@@ -118,7 +120,7 @@ async def _command(services: Services, move: wire.Move) -> Call:
     request.job = with_defaults(services, request.job)
     request.undo = request.undo and with_defaults(services, request.undo)
     _inherit(services, parse_job_id(move.job_id), request)
-    group = scope_unique_keys(group_alone(request.job, services.clock.now_ms(), settings))
+    group = scope_unique_keys(single_job_group(request.job, services.clock.now_ms(), settings))
     admit(services, wanted_by([group]))
     await scope_keys_to_tasks(services, [group])
     linked = await with_known_jobs(services, group, {})
@@ -151,7 +153,9 @@ def refused(code: int) -> wire.MoveAnswer:
     return wire.MoveAnswer(problem.code, problem.detail)
 
 
-async def call_again(services: Services, worker_id: int, move: wire.Move) -> wire.MoveAnswer:
+async def retry_call_with_history(
+    services: Services, worker_id: int, move: wire.Move
+) -> wire.MoveAnswer:
     """Retries a call that refers to finished jobs, after looking up their outcomes in the
     history."""
     for _ in range(CHECKS_MAX):
@@ -159,8 +163,8 @@ async def call_again(services: Services, worker_id: int, move: wire.Move) -> wir
         if caller is None:
             return refused(Rejected.STALE_ATTEMPT)
         try:
-            move = await with_data_quoted(services, caller.kind.spec, caller.payload, move)
-            command, quotas = await call_of(services, caller.kind.spec.queue, move)
+            move = await with_data_quoted(services, caller.spec_row.spec, caller.payload, move)
+            command, quotas = await call_of(services, caller.spec_row.spec.queue, move)
             command = replace(command, end=await _end_of_holder(services, command))
             async with services.quota_reservations.reserved(quotas):
                 result: PerJob = await propose(services, AdvanceFunctions(worker_id, [command]))

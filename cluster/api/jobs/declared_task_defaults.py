@@ -25,7 +25,7 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_of
 from cluster.api.access.queue_scope import ANY, queue_scoped_key
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.keys_and_worker_requirements import are_plain
@@ -104,7 +104,7 @@ def variants_of(services: Services, tenant: str, task: str) -> Variants:
 def declared_since(services: Services, request: Any, since_ms: int) -> bool:
     """Returns whether the task of a request, or of one of its follow-up jobs, was declared at or
     after `since_ms`."""
-    tenant = WHO.get().tenant or tenant_and_queue(services, request.queue or DEFAULT_QUEUE)[0]
+    tenant = PRINCIPAL.get().tenant or tenant_and_queue(services, request.queue or DEFAULT_QUEUE)[0]
     rows = [find_declaration(services, owner, request.name or "") for owner in {tenant, ""}]
     follow_ups = filter(None, (request.on_success, request.on_failure))
     return any(row is not None and row.changed_ms >= since_ms for row in rows) or any(
@@ -124,7 +124,7 @@ def serving(variants: Variants, queue: str) -> Variant | None:
 def tenant_and_queue(services: Services, queue: str) -> tuple[str, str]:
     """Splits a queue name as the current principal writes it. A principal without a tenant names
     the queues of tenants in full: `red.mail`."""
-    if (tenant := WHO.get().tenant) or "." not in queue:
+    if (tenant := PRINCIPAL.get().tenant) or "." not in queue:
         return tenant, queue
     owner = services.data_keys.owner_of(queue)
     return ("", queue) if owner == NO_TENANT else (owner, queue.removeprefix(f"{owner}."))
@@ -142,7 +142,7 @@ def default_queue(services: Services, tenant: str, task: str, variants: Variants
             continue
         if in_default is None and have_served(services.raft.state, prefix + DEFAULT_QUEUE, task):
             break  # a worker that declares nothing runs a task of this name there
-        if WHO.get().sees(prefix + queue):
+        if PRINCIPAL.get().sees(prefix + queue):
             return queue
     return DEFAULT_QUEUE
 
@@ -151,7 +151,9 @@ def _declared(
     services: Services, task: str, queue: str | None, unique_key: str | None = None
 ) -> tuple[str, str, Variant | None]:
     """Returns the tenant and the queue of a job, and the variant that applies to it."""
-    tenant, name = (WHO.get().tenant, "") if queue is None else tenant_and_queue(services, queue)
+    tenant, name = (
+        (PRINCIPAL.get().tenant, "") if queue is None else tenant_and_queue(services, queue)
+    )
     variants = variants_of(services, tenant, task)
     if queue is None:
         name = _queue_with_key(services, task, variants, unique_key) or default_queue(
@@ -167,12 +169,14 @@ def _queue_with_key(services: Services, task: str, variants: Variants, key: str 
     """Returns the queue in which this unique key is taken, or "". For tenants and queue-limited
     keys, unique keys count per queue, so a repeat must go where the first job went before the
     declared queue changed."""
-    who = WHO.get()
-    if key is None or not who.queues or not variants:
+    principal = PRINCIPAL.get()
+    if key is None or not principal.queues or not variants:
         return ""
     for queue in (DEFAULT_QUEUE, *(queue for variant in variants for queue in variant.queues)):
-        stored = stored_key(queue_scoped_key(who.prefix + queue, key), task)
-        if views.key_holder(services.raft.state, stored) and who.sees(who.prefix + queue):
+        stored = stored_key(queue_scoped_key(principal.prefix + queue, key), task)
+        if views.key_holder(services.raft.state, stored) and principal.sees(
+            principal.prefix + queue
+        ):
             return queue
     return ""
 
@@ -211,9 +215,9 @@ def with_defaults(services: Services, request: R, only: Collection[str] | None =
 def confining_queues(services: Services) -> tuple[str, ...]:
     """Returns the queues of the current key if it is limited to some, for `with_defaults_within`.
     Below the feature level of declarations there is no place to store them."""
-    who = WHO.get()
-    is_confined = not who.has_tenant and services.raft.feature_level >= ISOLATION
-    return tuple(sorted(who.queues)) if is_confined else ()
+    principal = PRINCIPAL.get()
+    is_confined = not principal.has_tenant and services.raft.feature_level >= ISOLATION
+    return tuple(sorted(principal.queues)) if is_confined else ()
 
 
 def with_defaults_within(services: Services, request: R, queues: Sequence[str]) -> R:
@@ -222,11 +226,11 @@ def with_defaults_within(services: Services, request: R, queues: Sequence[str]) 
     if not queues:
         return with_defaults(services, request)
     beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
-    token = WHO.set(WHO.get()._replace(queues=frozenset(queues), beginnings=beginnings))
+    token = PRINCIPAL.set(PRINCIPAL.get()._replace(queues=frozenset(queues), beginnings=beginnings))
     try:
         return with_defaults(services, request)
     finally:
-        WHO.reset(token)
+        PRINCIPAL.reset(token)
 
 
 def _changed(request: Any, changes: dict[str, Any]) -> Any:
@@ -256,7 +260,7 @@ def _changes(
     if variant is None:
         return changes
     # The prefix that this principal needs in order to name something in the job's tenant.
-    prefix = prefix_of(tenant).removeprefix(WHO.get().prefix)
+    prefix = prefix_of(tenant).removeprefix(PRINCIPAL.get().prefix)
     missing = _missing(variant, prefix).copy()
     for name in given_options(request):
         missing.pop(name, None)
@@ -312,10 +316,10 @@ def _of_tenant(services: Services, job: CallbackRequest, tenant: str) -> Callbac
 def _allowed(job: CallbackRequest | None) -> CallbackRequest | None:
     """Removes from a tree of declared follow-up jobs those in queues that the caller may not
     use."""
-    who = WHO.get()
-    if job is None or not who.queues:
+    principal = PRINCIPAL.get()
+    if job is None or not principal.queues:
         return job
-    if not who.sees(who.prefix + (job.queue or DEFAULT_QUEUE)):
+    if not principal.sees(principal.prefix + (job.queue or DEFAULT_QUEUE)):
         return None
     return replace(job, on_success=_allowed(job.on_success), on_failure=_allowed(job.on_failure))
 
@@ -365,7 +369,7 @@ def batch_with_defaults(
         if isinstance(job, ProblemError):
             continue
         # The queue may depend on the unique key only where such keys count per queue.
-        key = job.unique_key if WHO.get().queues and job.queue is UNSET else None
+        key = job.unique_key if PRINCIPAL.get().queues and job.queue is UNSET else None
         like = replace(job, payload=UNSET, unique_key=key)
         if like != last:
             last, changes = like, _changes(services, job, ())
@@ -376,7 +380,7 @@ def batch_with_defaults(
 def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
     """Returns whether any of these jobs, which have no follow-ups, may belong to a declared
     task."""
-    tenant = WHO.get().tenant
+    tenant = PRINCIPAL.get().tenant
     if not tenant and any("." in (queue or "") for queue in {job.queue for job in jobs}):
         return True
     return any(
@@ -390,7 +394,7 @@ def follows_from_declarations(services: Services, spec: JobSpec, given: frozense
     """Returns whether `spec_with_defaults` gives the same result until a declaration changes.
     Otherwise the result also depends on which tenants exist, or on which queues workers have
     served."""
-    tenant = WHO.get().tenant
+    tenant = PRINCIPAL.get().tenant
     if "queue" in given:
         return bool(tenant) or "." not in spec.queue
     variants = variants_of(services, tenant, spec.name)
@@ -402,7 +406,7 @@ def spec_with_defaults(services: Services, spec: JobSpec, given: frozenset[str])
     """Applies `with_defaults` to a `JobSpec`, for the fast path. `given` is the result of
     `given_options` for the request. Returns None if the job needs a default that a spec cannot
     hold; the ordinary route then handles the request."""
-    prefix = WHO.get().prefix
+    prefix = PRINCIPAL.get().prefix
     asked = spec.queue.removeprefix(prefix) if "queue" in given else None
     _, queue, variant = _declared(services, spec.name, asked)
     return _filled_spec(spec, given, variant, spec.queue if asked else prefix + queue)

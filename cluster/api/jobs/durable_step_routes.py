@@ -15,14 +15,14 @@ from msgspec.structs import replace
 
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import CONTENTS, REPORT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import questions
-from cluster.api.jobs.child_job_submission import as_job, call_again, call_of, refused
+from cluster.api.jobs.child_job_submission import as_job, call_of, refused, retry_call_with_history
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
@@ -139,7 +139,7 @@ async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     saved = dict[int, list[int]]()  # the positions of the saved records, by job
     for (place, operation), code in zip(proposed, codes, strict=True):
         if code == Rejected.JOB_OVER:
-            answers[place] = await call_again(services, worker_id, body.moves[place])
+            answers[place] = await retry_call_with_history(services, worker_id, body.moves[place])
         elif code:
             answers[place] = refused(code)
         elif isinstance(operation, Save):
@@ -162,7 +162,7 @@ def _number(
     """Adds the record number of each saved step to its result. A function sends one request at a
     time, so these are the last records that it saved itself."""
     for job_id, places in saved.items():
-        number, pause = AFTER_ALL, services.step_room.pause_seconds(job_id)
+        number, pause = AFTER_ALL, services.step_capacity.pause_seconds(job_id)
         for place in reversed(places):
             number = last_own(services, job_id, number)
             answers[place] = replace(answers[place], number=number, room_pause_seconds=pause)
@@ -204,7 +204,7 @@ async def _prepared(
     """Validates a move. Returns its log record, the retry delay in ms, and the quotas to reserve.
     Raises ProblemError if the move cannot be saved."""
     job = wait_reasons.live_row(services.raft.state, job_id)
-    if job is None or not WHO.get().sees(job.kind.spec.queue):
+    if job is None or not PRINCIPAL.get().sees(job.spec_row.spec.queue):
         raise ProblemError("unknown_job", "no running job has this id")
     if len(bytes(move.name)) > wire.NAME_BYTES_MAX:
         outcome = f"the name of a step has at most {wire.NAME_BYTES_MAX} bytes"
@@ -218,7 +218,7 @@ async def _prepared(
         raise ProblemError("payload_too_large", outcome)
     if move.kind in MAILBOX_KINDS:
         return mailbox_move(services, now_ms, job_id, move), 0, ()
-    spec = job.kind.spec
+    spec = job.spec_row.spec
     if move.kind == "clean_up":
         require_level(services.raft.feature_level, ISOLATION, "clean-up after a cancellation needs")
     if move.kind in ("call", "again"):
@@ -337,7 +337,7 @@ def _answer(
         has_holds(services, view),
         [each.number for each in view.attempts or () if each.log],
         view.id in tables.stopping.by_job,
-        room_pause_seconds=services.step_room.pause_seconds(view.id),
+        room_pause_seconds=services.step_capacity.pause_seconds(view.id),
         has_stopping_calls=bool(tables.callers.stopping_of(view.id)),
     )
 

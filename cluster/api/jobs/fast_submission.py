@@ -26,7 +26,7 @@ from cluster.api.jobs.declared_task_defaults import (
 from cluster.api.jobs.description_and_metadata import KeysAndNotes, extras_of
 from cluster.api.jobs.keys_and_worker_requirements import needs_something
 from cluster.api.jobs.many.batch_body import decode_batch
-from cluster.api.jobs.request_to_job_groups import decode_job, group_alone, group_jobs
+from cluster.api.jobs.request_to_job_groups import decode_job, group_jobs, single_job_group
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.base.yielding_generators import at_once, at_once_if_short
 from cluster.machine.command_results import Rejected, Submitted
@@ -34,7 +34,7 @@ from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.stored_secret_references import EXPLICIT
+from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
 
 if TYPE_CHECKING:
     Submitting = asyncio.Future[Submitted | Rejected]
@@ -69,7 +69,7 @@ def read_fast_submission(
     a unique key or keys."""
     if len(body) > settings.request_max_bytes:
         return None
-    if body.find(EXPLICIT) >= 0 or 0 in body[:4]:  # see `http.secret_references_in_body`
+    if body.find(EXPLICIT_SECRET) >= 0 or 0 in body[:4]:  # see `http.secret_references_in_body`
         return None
     read = _read_single_job if head.path == JOBS_PATH else _batch
     groups, requests, extras = read(body, now_ms, settings)
@@ -92,7 +92,7 @@ def _read_single_job(body: bytes, now_ms: int, settings: Settings) -> Read:
     request = decode_job(body, None)
     if request.schedule is not None or request.unique_key is not None or needs_something(request):
         return [], (), ()
-    return [group_alone(request, now_ms, settings)], [request], [extras_of(request)]
+    return [single_job_group(request, now_ms, settings)], [request], [extras_of(request)]
 
 
 def _batch(body: bytes, now_ms: int, settings: Settings) -> Read:

@@ -47,7 +47,7 @@ class AppliedButNotLocalError(NotInLocalHistoryError):
         )
         self.path = path
         self.status = status
-        self.shown_with = headers
+        self.response_headers = headers
 
 
 class PeerResponse(NamedTuple):
@@ -81,7 +81,7 @@ async def answer_from_peers(
             return _response_from_peer(request, missing, reply)
         if reply.status != 404:
             silent.append(reply.member_id)
-    if who := _who_may_have(services, silent):
+    if who := _members_that_may_have_it(services, silent):
         if isinstance(missing, AppliedButNotLocalError):
             raise outcome_unknown()
         raise _history_unavailable(who)
@@ -93,7 +93,7 @@ def _response_from_peer(
 ) -> web.Response:
     headers = {"Content-Type": reply.kind}
     if isinstance(missing, AppliedButNotLocalError):
-        headers.update(missing.shown_with)
+        headers.update(missing.response_headers)
         return web.Response(body=reply.body, status=missing.status, headers=headers)
     if request.method in SAFE_METHODS:
         return web.Response(body=reply.body, headers=headers)
@@ -123,7 +123,7 @@ async def statuses(
         left = [job_id for job_id in left if job_id not in found]
         if not left:
             return found
-    if who := _who_may_have(services, silent):
+    if who := _members_that_may_have_it(services, silent):
         why = _history_unavailable(who)
         found |= {i: ItemResult(i, False, None, why.code, why.detail) for i in left}
     return found
@@ -160,7 +160,7 @@ async def _ask(
         return nothing
 
 
-def _who_may_have(services: Services, silent: Sequence[str]) -> str:
+def _members_that_may_have_it(services: Services, silent: Sequence[str]) -> str:
     """Names the unresponsive members that may have the history which this node lacks."""
     lacks = [gap.entries for gap in services.history.lacks]
     known = services.fetcher.known_to_lack

@@ -196,7 +196,7 @@ class EventWriter:
                 self.limit.reschedule(next_poll_s + LATE_SECONDS)
                 has_ended = lifecycle.is_finished(view.state)
                 await self._write_chunks(view)
-                if has_ended and self._may_lack_some(view):
+                if has_ended and self._may_lack_chunks(view):
                     has_ended = False
                 else:
                     for text in [*self._final_events(view)] if has_ended else ():
@@ -254,7 +254,7 @@ class EventWriter:
     def _sent(self, view: JobView) -> BufferedStream | None:
         return self._services.live.streams.sent(view.id, view.worker_id, view.attempt)
 
-    def _may_lack_some(self, view: JobView) -> bool:
+    def _may_lack_chunks(self, view: JobView) -> bool:
         """Returns whether the worker may still resend the job's last chunks to this new leader."""
         place = self._events.place
         if place == START or place[0] > view.attempt or not self._services.live.streams.is_young:

@@ -20,7 +20,7 @@ from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_l
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import output_json, timeline
-from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import extras_of, extras_of_clone, search_of
 from cluster.api.jobs.finished_job_peer_lookup import (
@@ -43,9 +43,9 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import (
     check_payload,
-    group_alone,
     payload_of,
     priority_of,
+    single_job_group,
     to_ms,
 )
 from cluster.api.jobs.step_journal_queries import (
@@ -119,7 +119,7 @@ async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
         return await schedule_routes.create_from_job(call, request, key)
     try:
         request = with_defaults(services, request)
-        group = group_alone(request, services.clock.now_ms(), services.settings)
+        group = single_job_group(request, services.clock.now_ms(), services.settings)
         result = await submit(services, [group], key, [extras_of(request)])
     except ProblemError as problem:
         answered = await earlier_result(services, key) if problem.code in TIME_DEPENDENT else None
@@ -309,7 +309,7 @@ async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
         if view.state != lifecycle.FAILED:
             raise ProblemError("not_retryable", ONLY_DEAD_FROM_STEP)
         command = replace(command, keeps=records_before_step(call.services, row, step))
-    async with room_for_jobs(call.services, 1):
+    async with reserve_job_quota(call.services, 1):
         undo = await open_undo_if_requested(call, "retry jobs")
         require_done(await propose(call.services, replace(command, undo_id=undo.id)))
     return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)

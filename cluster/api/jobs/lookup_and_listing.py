@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import only_own
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import with_tenant
@@ -133,14 +133,14 @@ async def find_job(services: Services, job_id: int) -> JobView:
     """Finds a job in the state or the history. Raises unknown_job, also if the caller may not see
     the job's queue."""
     view = await _find(services, job_id)
-    if not WHO.get().sees(view.spec.queue):
+    if not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     return view
 
 
 async def require_seen(services: Services, job_id: int) -> None:
     """Raises unknown_job if the caller's API key is limited to queues other than the job's."""
-    if WHO.get().queues:
+    if PRINCIPAL.get().queues:
         await find_job(services, job_id)
 
 

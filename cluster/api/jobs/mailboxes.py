@@ -15,7 +15,7 @@ from msgspec.structs import asdict, replace
 from cluster.actors.proposals.quota_reservations import Quota
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue, scope_unique_keys
 from cluster.api.access.role_permissions import CONTENTS, READ_QUEUE, SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant
@@ -37,7 +37,7 @@ from cluster.api.jobs.lookup_and_listing import (
     place_in,
 )
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import group_alone, payload_of
+from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
 from cluster.api.jobs.unique_key_scoping import holders, scope_keys_to_tasks
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
 from cluster.api.shared_query_types import PageQuery, WaitQuery
@@ -149,7 +149,7 @@ def _to_live_job(
         if job_id in services.raft.state.tables.jobs
         and (view := views.job(services.raft.state, job_id)) is not None
         and view.spec.name == body.task
-        and WHO.get().sees(view.spec.queue)
+        and PRINCIPAL.get().sees(view.spec.queue)
         and (body.queue is None or view.spec.queue == with_tenant(body.queue))
     }
     if not found:
@@ -183,7 +183,7 @@ async def _submit_or_send(
         quotas: Sequence[Quota] = ()
         if holder:
             queue = group.spec.queue if view is None else view.spec.queue
-            if not WHO.get().sees(queue):
+            if not PRINCIPAL.get().sees(queue):
                 raise validation_error(
                     "/job/unique_key",
                     "The job with this unique key was moved to a queue that your API key may not "
@@ -209,7 +209,7 @@ async def _submit_or_send(
 async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
     """Builds the group for the job that submit-or-send may create. Raises ProblemError."""
     try:
-        group = scope_unique_keys(group_alone(job, services.clock.now_ms(), services.settings))
+        group = scope_unique_keys(single_job_group(job, services.clock.now_ms(), services.settings))
     except ProblemError as problem:
         raise problem.with_pointer_prefix("/job") from None
     require_queue(group.spec.queue)
@@ -337,7 +337,9 @@ async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageVie
         box.unread.values() if status != "received" else (),
         box.received.values() if status != "unread" else (),
     )
-    return _page(call, [(each, box.job_id) for each in _next_ones(call.query, messages)])
+    return _page(
+        call, [(each, box.job_id) for each in _messages_after_cursor(call.query, messages)]
+    )
 
 
 @routes.add(
@@ -347,16 +349,19 @@ async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageVie
     need=READ_QUEUE,
 )
 async def list_undelivered(call: Call[None, PageQuery]) -> Page[wire.MessageView]:
-    services, who = call.services, WHO.get()
+    services, principal = call.services, PRINCIPAL.get()
     found, slices = list[tuple[Message, int]](), Slices(services.clock)
     for box in [*services.raft.state.tables.mailboxes.by_job.values()]:
-        if box.unread and not _is_live(services, box.job_id) and who.sees(box.queue):
-            found += [(each, box.job_id) for each in _next_ones(call.query, box.unread.values())]
+        if box.unread and not _is_live(services, box.job_id) and principal.sees(box.queue):
+            found += [
+                (each, box.job_id)
+                for each in _messages_after_cursor(call.query, box.unread.values())
+            ]
         await slices.step()
     return _page(call, heapq.nsmallest(call.query.limit + 1, found, key=lambda pair: pair[0].id))
 
 
-def _next_ones(query: PageQuery, messages: Iterable[Message]) -> list[Message]:
+def _messages_after_cursor(query: PageQuery, messages: Iterable[Message]) -> list[Message]:
     """Returns the messages after the cursor in id order: one page, plus one to detect more."""
     after = place_in(query.cursor, b"m", int) if query.cursor else 0
     later = (each for each in messages if each.id > after)
@@ -420,5 +425,5 @@ async def get_state(call: Call[None, WaitQuery]) -> wire.StateView:
         async with while_connected(call.request):
             if not await services.waiters.signalled((state_signal(job_id), job_id), seconds):
                 until_ms = 0
-        if call.is_gone():
+        if call.has_disconnected():
             until_ms = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import FINISH
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.jobs.lookup_and_listing import parse_job_id, unknown_job
@@ -77,7 +77,7 @@ async def output_limit(call: Call[None, Query]) -> OutputLimitAnswer:
     """The job's worker uses the limit to decide whether to store the output externally."""
     raft, job_id = call.services.raft, parse_job_id(call.path("job_id"))
     view = views.job(raft.state, job_id)
-    if view is None or not WHO.get().sees(view.spec.queue):
+    if view is None or not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     outputs = Outputs(raft, call.services.settings.output_max_bytes)
     return OutputLimitAnswer(outputs.wanted_max(job_id), marks_of(call.services).own)

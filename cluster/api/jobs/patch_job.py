@@ -10,7 +10,7 @@ from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Header, Query, Routes, respond
 from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.description_and_metadata import text_of
 from cluster.api.jobs.job_routes import retry_command
 from cluster.api.jobs.keys_and_worker_requirements import asked_release, job_keys_of, wants_of
@@ -133,7 +133,7 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
         job_id, changes, due_ms(times, now_ms) or now_ms if moved else None,
         keys, changes_needs and keys is None, expected, notes,
     )  # fmt: skip
-    async with room_for_jobs(services, 0, wanted):
+    async with reserve_job_quota(services, 0, wanted):
         result = await services.proposer.propose(command)
     if result is Rejected.NOT_READY and has_begun(services.raft.state, job_id):
         raise ProblemError("conflict", BEGUN)

@@ -19,7 +19,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import OPEN, OPERATE_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -116,20 +116,22 @@ class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 
 @routes.add("GET", "/v1/questions", "List the open questions, oldest first", need=OPERATE_QUEUE)
 async def list_questions(call: Call[None, QuestionsQuery]) -> Page[wire.QuestionView]:
-    state, query, who = call.services.raft.state, call.query, WHO.get()
+    state, query, principal = call.services.raft.state, call.query, PRINCIPAL.get()
     table, slices = questions(state), Slices(call.services.clock)
     after = place_in(query.cursor, b"q", int) if query.cursor else 0
     if query.job_id is not None:
         function = state.tables.functions.find(job_id_of(query.job_id) or 0)
         ids = [] if function is None else [wait.question for wait in function.waits]
         rows = [table.open[each] for each in ids if each > after]
-        found = [row for row in rows if who.sees(row.queue) and _is_to(row, query.to)]
+        found = [row for row in rows if principal.sees(row.queue) and _is_to(row, query.to)]
         return Page(
             [_answer(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
         )
     found = []
     while len(found) <= query.limit:
-        queues = [name for name in table.of_queue if who.sees(name)] if who.queues else None
+        queues = (
+            [name for name in table.of_queue if principal.sees(name)] if principal.queues else None
+        )
         rows = table.page(queues, after, query.limit + 1 if query.to is None else SCANNED_MAX)
         if not rows:
             break
@@ -150,7 +152,7 @@ def _next_cursor(found: list[Question], limit: int) -> str | None:
 def _find(call: Call[Any, Any]) -> Question:
     table = questions(call.services.raft.state)
     row = table.find(job_id_of(call.path("question_id")) or 0)
-    if row is None or not WHO.get().sees(row.queue):
+    if row is None or not PRINCIPAL.get().sees(row.queue):
         raise refusal(Rejected.UNKNOWN, about=table)
     return row
 
@@ -170,7 +172,9 @@ async def get_question(call: Call[None, ReadQuery]) -> wire.QuestionView:
 async def answer_question(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The function resumes at once. A second answer is rejected with an error that says who
     answered first."""
-    return await _answer_question(call, _find(call), WHO.get().label or "somebody without a key")
+    return await _answer_question(
+        call, _find(call), PRINCIPAL.get().label or "somebody without a key"
+    )
 
 
 async def _answer_question(

@@ -50,7 +50,7 @@ from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.time.correct_one_timestamp import unnamed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, given
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, mark_explicit_null
 from quorate.wire.parsing.job_fields import (
     BUILT_IN_OPTIONS,
     TAGS_MAX,
@@ -118,7 +118,7 @@ def payload_of(payload: Raw | UnsetType, settings: Settings, advice: str = BY_AD
     """Returns the payload's JSON text. Raises ProblemError when it is larger than the limit."""
     if payload is UNSET:
         return ABSENT
-    text = given(bytes(payload))
+    text = mark_explicit_null(bytes(payload))
     check_payload(text, settings, advice)
     return text
 
@@ -339,7 +339,7 @@ def opening_of(payload: bytes) -> bytes:
     return respelled(encode_json(fields), payload)[:-1] + (b"," if fields else b"")
 
 
-def group_alone(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
+def single_job_group(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
     """Builds a group that contains just this job. Raises ProblemError."""
     group = group_of(request, now_ms, settings)
     payload = definition_payload(request, settings)
@@ -504,7 +504,7 @@ def _group_homogeneous(
 
 def _with_origin(payload: Raw | UnsetType, request: JobRequest) -> Raw:
     """Moves the trace context from the request into the payload, so it does not split groups."""
-    text = ABSENT if payload is UNSET else given(bytes(payload))
+    text = ABSENT if payload is UNSET else mark_explicit_null(bytes(payload))
     traceparent, request.traceparent = request.traceparent or "", None
     return Raw(with_origin(text, traceparent))
 

@@ -11,7 +11,7 @@ import msgspec
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.step_backpressure import ADVICE
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.job_rendering import time_field, time_text
@@ -59,7 +59,7 @@ def records_before_step(services: Services, row: Function | None, wanted: Any) -
     if found:
         return min(records[n].began for n in found)
     detail = "the job has saved no steps"
-    if texts and WHO.get().sees_payloads:
+    if texts and PRINCIPAL.get().sees_payloads:
         some = [*dict.fromkeys(texts)]
         more = ", ..." if len(some) > NAMES_REPORTED_MAX else ""
         detail = f"its steps are: {', '.join(some[:NAMES_REPORTED_MAX])}{more}"
@@ -91,7 +91,7 @@ async def steps_for(
     return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await with_values(kept)))])
 
 
-def has_left_for_room(view: JobView) -> bool:
+def is_suspended_for_capacity(view: JobView) -> bool:
     """Returns whether a function has left its worker before it saved anything. It does so only to
     wait for room. Any other attempt that ends is recorded."""
     if view.state != lifecycle.RETRYING or view.is_away or view.error_type:
@@ -104,7 +104,7 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
     row = functions.find(view.id)
     is_running, level = view.state == lifecycle.RUNNING, services.raft.state.level
-    if services.step_room.pause_seconds(view.id, takes_turn=False):
+    if services.step_capacity.pause_seconds(view.id, takes_turn=False):
         # Until a job has saved something, nobody knows whether it is a durable function.
         subject = "it cannot" if row is not None else "if it is a durable function, it cannot"
         yield f"{subject} start a step: {NO_ROOM}", 0
@@ -139,7 +139,9 @@ def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
 def _named(services: Services, name: bytes) -> str:
     """Returns a step's display name. It is hidden like a payload, as it may have personal data."""
     return (
-        name_text(_read(decrypt_payload(services, name))) if WHO.get().sees_payloads else "a step"
+        name_text(_read(decrypt_payload(services, name)))
+        if PRINCIPAL.get().sees_payloads
+        else "a step"
     )
 
 

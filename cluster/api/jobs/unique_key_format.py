@@ -9,6 +9,6 @@ def stored_key(key: str, name: str) -> str:
     return f"{key}{BETWEEN}{name}"
 
 
-def shown_key(stored: str) -> str:
+def key_without_task(stored: str) -> str:
     """Returns the unique key without the task name. Older releases stored keys in this form."""
     return stored.partition(BETWEEN)[0]

@@ -12,7 +12,7 @@ from msgspec.structs import force_setattr
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import queue_scoped_key, unique_key_of
 from cluster.api.errors import require_level
 from cluster.api.jobs.lookup_and_listing import finished_view
@@ -86,8 +86,8 @@ def holders(services: Services, key: str, name: str, in_queue: str = "") -> Iter
     or not the submitter's key was limited, and the caller must drop the jobs of other queues."""
     state = services.raft.state
     queues = ["", in_queue] if in_queue else [""]
-    if WHO.get().queues and not in_queue:
-        queues = [*filter(WHO.get().sees, state.tables.queues)]
+    if PRINCIPAL.get().queues and not in_queue:
+        queues = [*filter(PRINCIPAL.get().sees, state.tables.queues)]
     for queue in queues:
         given = queue_scoped_key(queue, key) if queue else key
         for stored in (stored_key(given, name), given):

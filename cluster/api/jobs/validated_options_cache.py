@@ -33,7 +33,7 @@ from cluster.machine.task_declarations import Declarations
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
 from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.stored_secret_references import EXPLICIT
+from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
 from quorate.wire.parsing.trace_context_in_payload import with_origin
 
 PLANS_MAX = 1_024
@@ -66,7 +66,7 @@ class Plan(NamedTuple):
 
 
 class PlanCache:
-    """The plans of one node. `WHO` must be set to the principal that the methods are given."""
+    """The plans of one node. `PRINCIPAL` must hold the principal that the methods are given."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -74,12 +74,12 @@ class PlanCache:
         settings = services.settings
         self._body_bytes_max = min(settings.request_max_bytes, settings.payload_max_bytes)
 
-    def read(
-        self, who: Principal, head: SubmissionHead, body: bytes
+    def decode_single_job(
+        self, principal: Principal, head: SubmissionHead, body: bytes
     ) -> tuple[JobGroup, Sequence[Quota]] | None:
         """Returns the job in a batch of one, and the quotas that it counts against. Returns None
         for any other body, which the general code then reads. Raises what that code raises."""
-        if head.length > self._body_bytes_max or EXPLICIT in body:
+        if head.length > self._body_bytes_max or EXPLICIT_SECRET in body:
             return None
         try:
             (job,) = _decode(body)
@@ -97,10 +97,14 @@ class PlanCache:
         size = len(payload)
         if size > self._body_bytes_max or (size > SHALLOW_BYTES and is_too_deep(payload)):
             return None
-        key = who, astuple(job)[2:]  # all fields except the payload and the trace context
+        key = principal, astuple(job)[2:]  # all fields except the payload and the trace context
         plan = self._plans.get(key)
-        if plan is None or plan.stamp != self._stamp(who, plan.spec.queue):
-            plan = self._derive(who, head, body) if head.length - size < OPTIONS_BYTES_MAX else None
+        if plan is None or plan.stamp != self._stamp(principal, plan.spec.queue):
+            plan = (
+                self._derive(principal, head, body)
+                if head.length - size < OPTIONS_BYTES_MAX
+                else None
+            )
             if plan is None:
                 return None
             if len(self._plans) >= PLANS_MAX:
@@ -109,7 +113,7 @@ class PlanCache:
                 self._plans[key] = plan
         return JobGroup(plan.spec, [payload]), plan.quotas
 
-    def _derive(self, who: Principal, head: SubmissionHead, body: bytes) -> Plan | None:
+    def _derive(self, principal: Principal, head: SubmissionHead, body: bytes) -> Plan | None:
         """Builds a plan through the general code. A plan with an empty stamp must not be cached."""
         services = self._services
         submission = read_fast_submission(head, body, services.clock.now_ms(), services.settings)
@@ -121,14 +125,14 @@ class PlanCache:
         if not fill_defaults(services, submission):
             return None
         spec = submission.groups[0].spec
-        stamp = self._stamp(who, spec.queue) if is_stable else ()
+        stamp = self._stamp(principal, spec.queue) if is_stable else ()
         return Plan(spec, quotas_of(services, 1, {spec.queue: 1}), stamp)
 
-    def _stamp(self, who: Principal, queue: str) -> tuple[object, ...]:
+    def _stamp(self, principal: Principal, queue: str) -> tuple[object, ...]:
         tables = self._services.raft.state.tables
         return (
             tables.keys.mark,  # It also changes when a snapshot replaces the state.
             tables[Declarations].writes,
             tables.controls.queues.get(queue),
-            who.tenant and tables.tenants.find(who.tenant),
+            principal.tenant and tables.tenants.find(principal.tenant),
         )

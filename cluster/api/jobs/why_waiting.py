@@ -10,15 +10,15 @@ from collections.abc import Callable, Iterator
 from typing import Literal
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.payload_redaction import shown_error
-from cluster.api.access.principals import WHO
+from cluster.api.access.payload_redaction import visible_error
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import plain_text
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.access.tenant_name_prefixes import shown_task, without_tenant
+from cluster.api.access.tenant_name_prefixes import task_name_for_caller, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field, time_text, worker_text
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
-from cluster.api.jobs.step_journal_queries import NO_ROOM, has_left_for_room, waits_of
+from cluster.api.jobs.step_journal_queries import NO_ROOM, is_suspended_for_capacity, waits_of
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import own_task
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -129,11 +129,11 @@ def _not_due(services: Services, view: JobView) -> Iterator[Obstacle]:
     elif view.is_away:
         for text, due_ms in waits_of(services, view):
             yield Obstacle("waiting", text, "passes", time_field(due_ms))
-    elif has_left_for_room(view):
+    elif is_suspended_for_capacity(view):
         text = f"its first step has not started: {NO_ROOM}. It asks again at {until}"
         yield Obstacle("waiting", text, "passes", time_field(view.run_at_ms))
     elif view.state == lifecycle.RETRYING:
-        message = shown_error(plain_text(services, view.error_message))
+        message = visible_error(plain_text(services, view.error_message))
         what = ": ".join(part for part in (view.error_type, message) if part)[:200]
         text = f"attempt {view.attempt} failed ({what}); the next one is due at {until}"
         yield Obstacle("retrying", text, "passes", time_field(view.run_at_ms))
@@ -169,7 +169,10 @@ def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name
         text = f"everything is paused since {time_text(setting.paused_ms)}{note}"
         return Obstacle(f"{kind}_paused", text, "operator")
     note = f": {setting.note}" if setting.note else ""
-    text = f"{kind} {shown_task(setting.name)} is paused since {time_text(setting.paused_ms)}{note}"
+    text = (
+        f"{kind} {task_name_for_caller(setting.name)} is paused since "
+        f"{time_text(setting.paused_ms)}{note}"
+    )
     return Obstacle(f"{kind}_paused", text, "operator")
 
 
@@ -199,7 +202,7 @@ def _open_breaker(services: Services, demand: Demand) -> Obstacle:
     """Describes an open circuit breaker, with its running probe job or the time of the next."""
     found = views.breaker(services.raft.state, demand.subject)
     assert found is not None
-    whose = " ".join(filter(None, (shown_task(found.name), found.value)))
+    whose = " ".join(filter(None, (task_name_for_caller(found.name), found.value)))
     note = f" ({found.note})" if found.note else ""
     text = (
         f"the circuit breaker of {whose} has been open since {time_text(found.opened_ms)}{note}; "
@@ -217,7 +220,7 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
     """Explains that no worker can take the job, and names the worker that comes closest."""
     if (unmet := _unmet(services, view)) is not None:
         return unmet
-    queue, name, asking = view.spec.queue, view.spec.name, WHO.get()
+    queue, name, asking = view.spec.queue, view.spec.name, PRINCIPAL.get()
     draining = other_queue = other_task = None
     names = set[str]()
     for worker in table.first_workers(services.raft.state, WORKERS_SCANNED_MAX):
@@ -333,7 +336,7 @@ def _in_line(services: Services, view: JobView, position: int) -> Iterator[Obsta
 def _explain_start(services: Services, view: JobView) -> str:
     """Explains where and when the job started, as far as this node knows."""
     if not view.started_ms:
-        error = shown_error(view.error_message)
+        error = visible_error(view.error_message)
         notes = "".join(f" ({note})" for stored, note in STORED_ERRORS.items() if stored in error)
         return f"it never started: {error or lifecycle.STATUS[view.state]}{notes}"
     worker = table.worker(services.raft.state, view.worker_id)
@@ -402,7 +405,7 @@ def _late(services: Services, view: JobView, worker: table.WorkerView | None) ->
 
 def _subject_label(subject: Subject) -> str:
     kind = subject.kind if subject.kind not in ("key", "breaker") else ""
-    return " ".join(filter(None, (kind, shown_task(subject.name), subject.value)))
+    return " ".join(filter(None, (kind, task_name_for_caller(subject.name), subject.value)))
 
 
 def _limit_text(demand: Demand) -> str:

@@ -15,7 +15,7 @@ from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import request_key_of, require_follow_ups, scope_unique_keys
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Header
@@ -208,7 +208,7 @@ async def submit_admitted(
     if len(groups) > PART_JOBS:
         await asyncio.sleep(0)  # Admission has just scanned the groups too, so yield.
     quotas = quotas_of(services, sum(wanted.values()), wanted)
-    if not quotas and not WHO.get().queues:
+    if not quotas and not PRINCIPAL.get().queues:
         return await _create(services, groups, key, keys, steps)
     try:
         async with services.quota_reservations.reserved(quotas):

@@ -16,7 +16,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO, Principal
+from cluster.api.access.principals import PRINCIPAL, Principal
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Routes
@@ -113,8 +113,8 @@ def as_text(text: str) -> str:
 
 
 async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
-    who = WHO.get()
-    if asked.by == "tag" and who.queues and not who.has_tenant:
+    principal = PRINCIPAL.get()
+    if asked.by == "tag" and principal.queues and not principal.has_tenant:
         raise ProblemError(
             "forbidden",
             "a report by tag covers all queues, and this key is for some queues only: group "
@@ -125,7 +125,7 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     since_ms = now_ms - now_ms % span_ms - (steps - 1) * span_ms
     kind = "tag" if asked.by == "tag" else "task"
     pace = ThreadThrottle(services.vitals.loop.load)
-    found = _visible_totals(await services.history.totals(span_ms, since_ms, kind, pace), who)
+    found = _visible_totals(await services.history.totals(span_ms, since_ms, kind, pace), principal)
     tenants = views.tenants(services.raft.state) if asked.by == "tenant" else set()
     # With a thousand tasks, this would block the event loop for too long.
     rows = await asyncio.to_thread(_rows, found, asked, tenants, pace.of)
@@ -143,11 +143,11 @@ async def _report(services: Services, asked: ReportQuery) -> ReportAnswer:
     return ReportAnswer(time_field(since_ms), rows[: asked.limit], notes)
 
 
-def _visible_totals(found: dict[Key, Total], who: Principal) -> dict[Key, Total]:
+def _visible_totals(found: dict[Key, Total], principal: Principal) -> dict[Key, Total]:
     """Keeps the totals of the caller's queues. A total without a queue covers all queues."""
-    if not who.queues:
+    if not principal.queues:
         return found
-    return {key: each for key, each in found.items() if key.queue and who.sees(key.queue)}
+    return {key: each for key, each in found.items() if key.queue and principal.sees(key.queue)}
 
 
 def _notes(by: str, totals: list[Total]) -> list[str]:

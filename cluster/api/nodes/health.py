@@ -5,7 +5,7 @@ from __future__ import annotations
 from cluster.actors.maintenance.missing_leader_logging import reached
 from cluster.actors.services_for_api import Services
 from cluster.api.access.no_auth_warning import access_warnings
-from cluster.api.access.principals import UNAUTHENTICATED, WHO
+from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.api.access.role_permissions import OPEN
 from cluster.api.access.secrets import secret_warnings
 from cluster.api.channels import channel_warnings
@@ -33,7 +33,7 @@ def warnings_of(services: Services) -> list[str]:
         *services.clocks.warnings(),
         *services.vitals.warnings(),
         *services.proposer.overload.warnings(),
-        *services.step_room.warnings(),
+        *services.step_capacity.warnings(),
         *services.fetcher.warnings(),
         *channel_warnings(services),
         *(services.cells.warnings() if services.cells is not None else ()),
@@ -62,13 +62,13 @@ async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
     if wrong:
         raise ProblemError("not_ready", wrong)
     # Every node has the same steps, so a lack of room is no reason to send clients elsewhere.
-    public = call.services.step_room.warnings()
+    public = call.services.step_capacity.warnings()
     if call.query.verbose is None:
         return HealthAnswer("ok", warnings=public or None)
     checks = {name: not reason for name, reason in checks_of(call.services).items()}
     # Warnings name other nodes, addresses and folders.
     return HealthAnswer(
-        "ok", checks, public if WHO.get() == UNAUTHENTICATED else warnings_of(call.services)
+        "ok", checks, public if PRINCIPAL.get() == UNAUTHENTICATED else warnings_of(call.services)
     )
 
 
@@ -101,7 +101,7 @@ def _leader_known(services: Services) -> str:
         return ""
     message = "no leader is known here"
     # Do not reveal the members' addresses to a caller without a key.
-    return message if WHO.get() == UNAUTHENTICATED else f"{message}, {reached(services.raft)}"
+    return message if PRINCIPAL.get() == UNAUTHENTICATED else f"{message}, {reached(services.raft)}"
 
 
 def _epoch_open(services: Services) -> str:

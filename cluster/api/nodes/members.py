@@ -210,11 +210,11 @@ async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
                 call.proof.mark_proven()  # the change is in the log
                 return answer
         if loop.time() >= give_up_s:
-            raise _at_risk(member_id, risk)
+            raise _history_at_risk_error(member_id, risk)
         await asyncio.sleep(HISTORY_POLL_S)
 
 
-def _at_risk(member_id: str, risk: HistoryAtRisk) -> ProblemError:
+def _history_at_risk_error(member_id: str, risk: HistoryAtRisk) -> ProblemError:
     if risk.answers:
         text = (
             f"only {member_id} has the jobs that finished in {risk}: try again when the other "

@@ -10,7 +10,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.maintenance.raft_log_streaming import LogFeed, LogGoneError
-from cluster.api.access.principals import ANYBODY, WHO
+from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError
@@ -75,7 +75,7 @@ async def follow_log(call: Call[None, FeedQuery]) -> web.StreamResponse:
 async def _stream(call: Call[None, FeedQuery], feed: LogFeed, response: web.StreamResponse) -> None:
     loop = asyncio.get_running_loop()
     ends_s, chunk = loop.time() + STREAM_MAX_S, MAGIC
-    while not (call.services.draining or call.is_gone()) and loop.time() < ends_s:
+    while not (call.services.draining or call.has_disconnected()) and loop.time() < ends_s:
         try:
             async with asyncio.timeout(LATE_S):
                 await response.write(chunk)
@@ -86,5 +86,8 @@ async def _stream(call: Call[None, FeedQuery], feed: LogFeed, response: web.Stre
         if feed.is_late:
             return
         chunk = await feed.take(SILENT_S)
-        if WHO.get() is ANYBODY and views.access_activation(call.services.raft.state) is not None:
+        if (
+            PRINCIPAL.get() is ANYBODY
+            and views.access_activation(call.services.raft.state) is not None
+        ):
             return  # The entry that turns keys on contains the secret that nodes authenticate with.

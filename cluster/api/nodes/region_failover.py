@@ -7,7 +7,7 @@ import logging
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import NotLeader, Services
 from cluster.api.access.auth_middleware import GUARD
-from cluster.api.access.principals import ANYBODY, WHO
+from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN, Need
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, outcome_unknown
@@ -90,7 +90,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     async def require_permission() -> None:
         """Refuse a request without a key unless access control is off on the other nodes too. The
         region's most complete log survives, and it may have keys that this one lacks."""
-        if WHO.get() is ANYBODY:
+        if PRINCIPAL.get() is ANYBODY:
             app = call.request.app
             await app[GUARD].unapplied.require_off_everywhere(app[SESSION])
 

@@ -61,8 +61,8 @@ async def get_stats(call: Call[None, Query]) -> bytes:
 async def get_metrics(call: Call[None, Query]) -> web.Response:
     metrics, raft = call.services.metrics, call.services.raft
     # `caught_up` only covers the commits that this node has heard of.
-    if metrics.is_behind and raft.caught_up:
+    if metrics.is_catching_up and raft.caught_up:
         with suppress(ReadError):  # Without a quorum, a later scrape gets the totals.
             await raft.read_index(CATCH_UP_MS)
-            metrics.is_behind = False
+            metrics.is_catching_up = False
     return web.Response(body=await metrics.rendered(), headers={"Content-Type": content_type()})

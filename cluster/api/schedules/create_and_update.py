@@ -22,9 +22,9 @@ from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Services
 from cluster.api.access.created_by_tag import with_creator_of
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue
-from cluster.api.access.quota_enforcement import room_for_schedule
+from cluster.api.access.quota_enforcement import reserve_schedule_quota
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, refusal, require_level
@@ -319,7 +319,7 @@ async def create(
     refuse_past_times(plan_of(request, now_ms), request, now_ms)
     await asyncio.sleep(0)
     command = await command_for(services, requested_schedule(services, request), schedule_id)
-    async with room_for_schedule(services):
+    async with reserve_schedule_quota(services):
         result: Result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
         return result
@@ -345,7 +345,7 @@ async def update(
             return await _paused(services, request, Stored("unchanged", before, before))
         level = services.raft.feature_level if before is not None else 0
         stored_before = partial(_stored_definition, services, schedule_id)
-        async with room_for_schedule(services) if before is None else nullcontext():
+        async with reserve_schedule_quota(services) if before is None else nullcontext():
             with replacing(stored_before, level):
                 result: Result = await services.proposer.propose(command)
         if isinstance(result, Scheduled):
@@ -577,16 +577,16 @@ def _with_author(
     A workflow's definition is stored as it was written, so `mail` means `red.mail` only to a key of
     red. Reading it with the key of a cluster admin would move the steps out of their tenant.
     """
-    author, who = omissions_of(services, view.id), WHO.get()
-    if author is None or wanted.omissions is None or author.tenant == who.tenant:
+    author, principal = omissions_of(services, view.id), PRINCIPAL.get()
+    if author is None or wanted.omissions is None or author.tenant == principal.tenant:
         return wanted
     if _given_work(fields):
-        queues = tuple(sorted(who.queues))
+        queues = tuple(sorted(principal.queues))
         return wanted._replace(
-            omissions=replace(wanted.omissions, tenant=who.tenant, queues=queues)
+            omissions=replace(wanted.omissions, tenant=principal.tenant, queues=queues)
         )
     # Parameters can choose queues, so a restricted key must not set them with the author's rights.
-    may_gain_rights = who.queues and fields.keys() & {"parameters", "template_version"}
+    may_gain_rights = principal.queues and fields.keys() & {"parameters", "template_version"}
     if may_gain_rights or wanted.omissions.tenant != author.tenant:
         key = f"a key of the tenant {author.tenant}" if author.tenant else "a key without a tenant"
         raise ProblemError(

@@ -25,7 +25,7 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.created_by_tag import with_creator_of
-from cluster.api.access.principals import ANYBODY, WHO, prefix_of
+from cluster.api.access.principals import ANYBODY, PRINCIPAL, prefix_of
 from cluster.api.access.queue_scope import ANY, require_queue
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
@@ -101,8 +101,10 @@ def filled(
 
 
 def _of_current_key(given: set[str], *, has_defaults: bool) -> Omissions:
-    who = WHO.get()
-    return Omissions(tuple(sorted(given)), who.tenant, tuple(sorted(who.queues)), has_defaults)
+    principal = PRINCIPAL.get()
+    return Omissions(
+        tuple(sorted(given)), principal.tenant, tuple(sorted(principal.queues)), has_defaults
+    )
 
 
 def nothing_omitted(request: wire.ScheduleRequest) -> Omissions:
@@ -137,7 +139,7 @@ def after_change(
     definition before defaults are filled in, and `names` are the fields that were changed."""
     if services.raft.feature_level < ISOLATION:
         return None
-    old, who = omissions_of(services, view.id), WHO.get()
+    old, principal = omissions_of(services, view.id), PRINCIPAL.get()
     before = old.given if old is not None else _all_options(request)
     given = {path for path in before if _option(path) not in names}
     given |= {
@@ -146,10 +148,10 @@ def after_change(
     if old is None:
         gives_all = given.issuperset(_all_options(request))
         return None if gives_all else _of_current_key(given, has_defaults=True)
-    is_confined = bool(who.queues) and not who.has_tenant
+    is_confined = bool(principal.queues) and not principal.has_tenant
     if not is_confined and not any(name in names for name in ("queue", *FOLLOW_UPS)):
         return replace(old, given=tuple(sorted(given)))  # the limits of the first key still hold
-    if (who.tenant, who.queues) != (old.tenant, frozenset(old.queues)):
+    if (principal.tenant, principal.queues) != (old.tenant, frozenset(old.queues)):
         # The queues that were chosen for another key must not move with the rights of this one.
         given |= {
             path
@@ -197,15 +199,15 @@ def on_behalf(omissions: Omissions, maker: str = "") -> Iterator[None]:
     """Acts with the tenant and the queues of the key that stored the schedule."""
     queues, tenant = omissions.queues, omissions.tenant
     beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
-    who = ANYBODY._replace(
+    principal = ANYBODY._replace(
         queues=frozenset(queues), beginnings=beginnings, tenant=tenant, prefix=prefix_of(tenant),
         label=maker,
     )  # fmt: skip
-    token = WHO.set(who)
+    token = PRINCIPAL.set(principal)
     try:
         yield
     finally:
-        WHO.reset(token)
+        PRINCIPAL.reset(token)
 
 
 def _only_given(job: Any, given: Collection[str], path: str = "") -> Any:
@@ -229,7 +231,7 @@ def with_current_defaults(
         request = with_defaults(services, bare)
         spec = with_creator_of(spec_of(request, services.settings), put.spec)
         owner_of = services.data_keys.owner_of
-        if not WHO.get().sees(spec.queue) or owner_of(spec.queue) != owner_of(put.spec.queue):
+        if not PRINCIPAL.get().sees(spec.queue) or owner_of(spec.queue) != owner_of(put.spec.queue):
             # The key may not use `default`, or the queue is another tenant's: stay in the queue.
             request = with_defaults(services, replace(bare, queue=request_of(put).queue))
             spec = with_creator_of(spec_of(request, services.settings), put.spec)

@@ -44,7 +44,10 @@ async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
     """A pause is ignored, because it may end at any time."""
     view, query = find(call.services, call.path("schedule_id")), call.query
     coming = UpcomingRuns(
-        call.services, view.plan, view.id, _left(view.max_executions, view.executions)
+        call.services,
+        view.plan,
+        view.id,
+        _remaining_executions(view.max_executions, view.executions),
     )
     after_ms = _after_ms(call.services, query.after)
     return await _next(coming, after_ms, query.count, query.omitted, exists=True)
@@ -123,7 +126,7 @@ def _is_run(each: Occurrence | Omitted) -> bool:
     return isinstance(each, Occurrence)
 
 
-def _left(max_executions: int, executions: int) -> int | None:
+def _remaining_executions(max_executions: int, executions: int) -> int | None:
     return max(max_executions - executions, 0) if max_executions else None
 
 
@@ -168,7 +171,9 @@ async def _diff(
     services, query, plan = call.services, call.query, command.plan
     assert plan is not None
     after_ms = _after_ms(services, query.after)
-    old_left, new_left = (_left(each.max_executions, view.executions) for each in (view, command))
+    old_left, new_left = (
+        _remaining_executions(each.max_executions, view.executions) for each in (view, command)
+    )
     old_runs = UpcomingRuns(services, view.plan, view.id, old_left)
     new_runs = UpcomingRuns(services, plan, view.id, new_left)
     before, is_old_all = await old_runs.after(after_ms, query.count)

@@ -9,7 +9,7 @@ import msgspec
 
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.payload_redaction import HIDDEN_CHANGES, hidden
-from cluster.api.access.principals import ANYBODY, WHO
+from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.http.request_body_decoding import decode_any_numbers, encode_json
 from cluster.api.job_rendering import NULL, retry_answer, seconds_or_none, time_field, time_text
@@ -169,11 +169,11 @@ def explanation(plan: Plan, schedule_id: str) -> str:
 def full_definition(view: ScheduleView) -> bytes:
     """Returns the definition as JSON, with tenant prefixes and with payloads in their stored,
     possibly encrypted, form."""
-    who = WHO.set(ANYBODY)
+    principal = PRINCIPAL.set(ANYBODY)
     try:
         return b'{"id":%b,%b' % (encode_json(view.id), encode_json(definition_of(view))[1:])
     finally:
-        WHO.reset(who)
+        PRINCIPAL.reset(principal)
 
 
 def schedule_answer(view: ScheduleView) -> wire.ScheduleView:
@@ -275,7 +275,7 @@ def _change_text(change: wire.FieldChange) -> str:
     before, after = change.before, change.after
     if change.field == "workflow":
         return "workflow: changed"
-    if not WHO.get().sees_payloads:
+    if not PRINCIPAL.get().sees_payloads:
         if change.field in HIDDEN_CHANGES:
             return f"{change.field}: changed"
         before, after = hidden(before), hidden(after)

@@ -13,7 +13,7 @@ from msgspec import Raw
 from cluster.actors.proposals.audit_context import replacing
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import (
@@ -128,7 +128,7 @@ async def put(
     schedule_id = with_tenant(request.id or (_id_of(key.key) if key.key else ""))
     if key.key and (known := await _made_before(services, request, schedule_id)):
         return known, True
-    if not schedule_id and (WHO.get().tenant or needs_final_id(plan_of(request, 0))):
+    if not schedule_id and (PRINCIPAL.get().tenant or needs_final_id(plan_of(request, 0))):
         schedule_id = with_tenant("k-" + secrets.token_hex(9))
     created = await create(services, request, schedule_id)
     if isinstance(created, ScheduleView):
@@ -166,7 +166,7 @@ def _id_of(key: str) -> str:
     "GET", "/v1/schedules", "List schedules in order of id, or those that run next", need=READ_QUEUE
 )
 async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
-    limit, seen = call.query.limit, WHO.get().visible_queues
+    limit, seen = call.query.limit, PRINCIPAL.get().visible_queues
     if call.query.order == "next_run":
         if call.query.cursor:
             raise validation_error(

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json, escape
@@ -80,7 +80,7 @@ def with_template_named(services: Services, request: ScheduleRequest) -> Schedul
         content = template_content.content_in(services, row, version_of(row, None))
     except ProblemError:
         return request
-    is_task = find_declaration(services, WHO.get().tenant, name) is not None or have_served(
+    is_task = find_declaration(services, PRINCIPAL.get().tenant, name) is not None or have_served(
         services.raft.state, with_tenant(request.queue or "default"), name
     )
     if is_task or kind_of(content) != "workflow":
@@ -97,12 +97,14 @@ async def build(
 ) -> ScheduleCommandParts:
     """Builds the workflow of a schedule. A changed schedule keeps its creator, and so do its steps.
     Raises ProblemError."""
-    who = WHO.get()
-    token = WHO.set(who if stored is None else who._replace(label=split_tags(stored.spec)[1] or ""))
+    principal = PRINCIPAL.get()
+    token = PRINCIPAL.set(
+        principal if stored is None else principal._replace(label=split_tags(stored.spec)[1] or "")
+    )
     try:
         return await _build(services, request, stored)
     finally:
-        WHO.reset(token)
+        PRINCIPAL.reset(token)
 
 
 async def _build(

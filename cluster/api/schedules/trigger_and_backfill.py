@@ -16,7 +16,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, priority_of, to_ms
 from cluster.api.jobs.write_route_helpers import propose
@@ -79,7 +79,7 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
     command = TriggerSchedule(schedule_id, changes, call.body.overlap, version)
     if start_ms := await _interval_start(call.services, schedule, call.services.clock.now_ms()):
         command = TriggerDatedSchedule(**asdict(command), start_ms=start_ms)
-    async with room_for_jobs(call.services, _jobs_per_run(schedule), wanted):
+    async with reserve_job_quota(call.services, _jobs_per_run(schedule), wanted):
         result = await propose(call.services, command)
     assert isinstance(result, Fired)
     if result.job_id:
@@ -180,7 +180,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
     # With a rate, `allow_all` starts each run however many earlier ones are unfinished.
     overlapping = len(nominals) if request.per_minute else CATCHUP_RUNS_MAX
     at_once = min(len(nominals), max_parallel or (overlapping if overlap == "allow_all" else 1))
-    async with room_for_jobs(services, at_once * _jobs_per_run(view)):
+    async with reserve_job_quota(services, at_once * _jobs_per_run(view)):
         result = await propose(services, command)
     assert isinstance(result, BackfillStarted)
     answer = replace(answer, backfill_id=result.backfill_id)

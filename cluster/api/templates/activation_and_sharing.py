@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import asdict
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT
 from cluster.api.access.tenant_name_prefixes import require_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
@@ -16,7 +16,7 @@ from cluster.api.templates.lookup import (
     ALL,
     find,
     find_own,
-    is_mine,
+    is_owned_by_caller,
     shared_template_error,
     version_of,
 )
@@ -44,7 +44,7 @@ async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTem
         raise ProblemError(
             "validation", detail, pointer="/pending" if options.pending else "/replay_failed"
         )
-    if is_mine(row):
+    if is_owned_by_caller(row):
         await _use(services, row, version, options)
     elif version.number != row.active or not follows:
         raise shared_template_error(services, row)
@@ -77,7 +77,8 @@ async def _use(
         return  # This is a retry after a failover. Only the migration remains.
     await check(services, content_in(services, row, version))
     await change(
-        services, ActivateTemplate(row.name, number, WHO.get().label, options.reason, expected)
+        services,
+        ActivateTemplate(row.name, number, PRINCIPAL.get().label, options.reason, expected),
     )
 
 

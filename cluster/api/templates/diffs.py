@@ -11,7 +11,7 @@ from msgspec import Meta
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.payload_redaction import GIVEN_FIELDS, HIDDEN_FIELDS, hidden_parameter
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -29,7 +29,7 @@ from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
 from quorate.wire import templates as wire
 from quorate.wire.schedules import FieldChange
-from quorate.wire.template_digest import digest_of, whole
+from quorate.wire.template_digest import digest_of, floats_to_ints
 
 routes = Routes("templates", NAMES)
 ABSENT = object()
@@ -73,8 +73,8 @@ def _by_id(value: Any) -> dict[str, Any]:
 def changes_of(before: bytes | None, after: bytes) -> list[FieldChange]:
     """Diffs two versions. A key that may not see payloads gets their paths without the values."""
     old = {} if before is None else msgspec.json.decode(before)
-    found = [*_changes(whole(old), whole(msgspec.json.decode(after)))]
-    if WHO.get().sees_payloads:
+    found = [*_changes(floats_to_ints(old), floats_to_ints(msgspec.json.decode(after)))]
+    if PRINCIPAL.get().sees_payloads:
         return found
     return [_hidden_change(each) for each in found]
 
@@ -178,7 +178,7 @@ def _is_of(row: Template, source: str | None) -> bool:
 def _own_rows(services: Services) -> list[Template]:
     """Returns the caller's own templates. For a caller without a tenant, this excludes the tenants'
     templates although it can see them."""
-    state, who = services.raft.state, WHO.get()
-    rows = templates(state).page(who.prefix, "", wire.COMPARED_MAX)
-    others = set[str]() if who.tenant else access_views.tenants(state) - {NO_TENANT}
+    state, principal = services.raft.state, PRINCIPAL.get()
+    rows = templates(state).page(principal.prefix, "", wire.COMPARED_MAX)
+    others = set[str]() if principal.tenant else access_views.tenants(state) - {NO_TENANT}
     return [row for row in rows if tenant_of(row.name) not in others]

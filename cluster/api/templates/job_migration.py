@@ -16,29 +16,29 @@ from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.created_by_tag import with_creator_of
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import only_own, queue_problem, queue_scoped_key, unique_key_of
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import kinds_of, live_ids
-from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, group_alone
-from cluster.api.jobs.unique_key_format import shown_key, stored_key
+from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, single_job_group
+from cluster.api.jobs.unique_key_format import key_without_task, stored_key
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import Condition, partial_update, update
 from cluster.api.schedules.inherited_task_options import changed_options
 from cluster.api.schedules.render import definition_of
 from cluster.api.templates.validation_and_filling import (
+    check_expanded_size,
     content_in,
     decoded,
     filled_request,
-    require_room,
     tag_of,
 )
 from cluster.machine import views
@@ -155,7 +155,7 @@ class Migration:
         for start in range(0, len(ids), PART_JOBS):
             part_ids = ids[start : start + PART_JOBS]
             try:
-                async with room_for_jobs(self._services, len(part_ids)):
+                async with reserve_job_quota(self._services, len(part_ids)):
                     self.done.replayed += await self._remake(part_ids)
             except ProblemError as problem:
                 if problem.code != "quota_exceeded":
@@ -181,7 +181,7 @@ class Migration:
         state = self._services.raft.state
         for start in range(0, len(ids), HELD_JOBS):
             part = ids[start : start + HELD_JOBS]
-            if not WHO.get().tenant:
+            if not PRINCIPAL.get().tenant:
                 part = [i for i in part if (spec := spec_of(state, i)) and self._is_ours(spec)]
             result: PerJob = await propose(self._services, HoldJobs(part, self._held_ms))
             self._held.update(i for i, code in zip(part, result.codes, strict=True) if not code)
@@ -276,7 +276,7 @@ class Migration:
     def _is_ours(self, spec: JobSpec) -> bool:
         """Returns whether the job is of the same tenant as the template. Operators see the jobs of
         all tenants, and a tenant may have a template of the same name or use this one itself."""
-        if WHO.get().tenant:
+        if PRINCIPAL.get().tenant:
             return True
         template_queue = getattr(self._content, kind_of(self._content)).get("queue") or "default"
         return not isinstance(template_queue, str) or tenant_of(spec.queue) == tenant_of(
@@ -286,7 +286,7 @@ class Migration:
     # -- schedules -------------------------------------------------------------------------------
 
     async def _schedules(self) -> None:
-        after_id, seen = "", WHO.get().visible_queues
+        after_id, seen = "", PRINCIPAL.get().visible_queues
         while found := views.schedules(
             self._services.raft.state, after_id, SCHEDULES_AT_ONCE, seen
         ):
@@ -339,7 +339,7 @@ def _renamed(job: CurrentDefinition, spec: JobSpec) -> str:
     the task and, for queue-scoped API keys, the queue."""
     if not job.unique_key:
         return ""
-    key = shown_key(job.unique_key)
+    key = key_without_task(job.unique_key)
     if (given := unique_key_of(job.spec.queue, key)) != key:
         key = queue_scoped_key(spec.queue, given)
     stored = stored_key(key, spec.name)
@@ -422,7 +422,7 @@ class Conversion:
             option_values = encode_json([values[name] for name in self._option_parameters])
             if (known := self._known.get(option_values)) is not None:
                 if self._repeats:
-                    require_room(self._after, values, settings)
+                    check_expanded_size(self._after, values, settings)
                 payload = encode_json(filled(self._payload, values))
                 check_payload(payload, settings)
                 if TEXT not in payload:  # References to secrets need the full path through `made`.
@@ -430,7 +430,7 @@ class Conversion:
         request: JobRequest = with_defaults(
             services, decoded("job", self.convert_request(fields, settings))
         )
-        group = group_alone(request, now_ms, settings)
+        group = single_job_group(request, now_ms, settings)
         notes = notes_of(request) if self._has_notes else None
         shape = MigratedDefinition(group.spec, group.payloads[0], keys_of(request), notes)
         if self._payload is not None and len(self._known) < KNOWN_MAX:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError, refusal
 from cluster.machine.base.sorted_dict import Search
@@ -19,8 +19,8 @@ ALL = "*"
 ITEMS_PER_YIELD = 500
 
 
-def is_mine(row: Template) -> bool:
-    return row.name.startswith(WHO.get().prefix)
+def is_owned_by_caller(row: Template) -> bool:
+    return row.name.startswith(PRINCIPAL.get().prefix)
 
 
 def owner_of(services: Services, row: Template) -> str:
@@ -30,14 +30,14 @@ def owner_of(services: Services, row: Template) -> str:
 
 def _is_shared(row: Template) -> bool:
     """Returns whether the template has an active version and is shared with the caller's tenant."""
-    return bool(row.active) and not {WHO.get().tenant, ALL}.isdisjoint(row.shared)
+    return bool(row.active) and not {PRINCIPAL.get().tenant, ALL}.isdisjoint(row.shared)
 
 
 def find(services: Services, name: str) -> Template:
     """Returns the caller's template of this name, or else a shared one. Raises ProblemError."""
     table = templates(services.raft.state)
     row = table.find(with_tenant(name))
-    if row is None and WHO.get().tenant:
+    if row is None and PRINCIPAL.get().tenant:
         row = table.find(name)
         row = row if row is not None and _is_shared(row) else None
     if row is None:
@@ -48,7 +48,7 @@ def find(services: Services, name: str) -> Template:
 def find_own(services: Services, name: str) -> Template:
     """Returns a template that the caller may change. Raises ProblemError."""
     row = find(services, name)
-    if not is_mine(row):
+    if not is_owned_by_caller(row):
         raise shared_template_error(services, row)
     return row
 
@@ -58,7 +58,7 @@ def require_free(services: Services, name: str) -> None:
     because the caller evidently means to change that template. Names that operators share stay
     free."""
     row = templates(services.raft.state).find(name)
-    if row is None or is_mine(row) or not _is_shared(row):
+    if row is None or is_owned_by_caller(row) or not _is_shared(row):
         return
     if owner_of(services, row) != NO_TENANT:
         raise shared_template_error(services, row)
@@ -73,7 +73,7 @@ def shared_template_error(services: Services, row: Template) -> ProblemError:
 
 def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
     """Returns up to `limit` own and shared templates whose names sort after `after`."""
-    prefix = WHO.get().prefix
+    prefix = PRINCIPAL.get().prefix
     found = table.page(prefix, after, limit)
     for count, name in enumerate(table.shared.irange(after, inclusive=(False, True))):
         if not prefix or len(found) >= 2 * limit:
@@ -83,7 +83,7 @@ def usable(table: Templates, after: str, limit: int) -> Search[list[Template]]:
         row = table.find(name)
         if (
             row is not None
-            and not is_mine(row)
+            and not is_owned_by_caller(row)
             and _is_shared(row)
             and not table.find(with_tenant(name))
         ):
@@ -98,7 +98,7 @@ def version_of(row: Template, wanted: str | int | None) -> TemplateVersion:
     number = row.active if wanted in (None, "") else row.tags.get(str(wanted), 0)
     if not number and str(wanted).isdecimal() and str(wanted).isascii():
         number = int(str(wanted)[:20])
-    if not is_mine(row) and number != row.active:
+    if not is_owned_by_caller(row) and number != row.active:
         detail = (
             f"{row.name} belongs to another tenant, which chooses its version: leave this field out"
         )

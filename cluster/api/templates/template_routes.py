@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.payload_redaction import hidden_parameter, sees_choices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import ADDRESSES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import (
     DEFINE_TENANT,
@@ -31,7 +31,7 @@ from cluster.api.schedules.task_defaults_sync import follow_at_once
 from cluster.api.templates.lookup import (
     find,
     find_own,
-    is_mine,
+    is_owned_by_caller,
     owner_of,
     require_free,
     usable,
@@ -96,7 +96,7 @@ def view_of(services: Services, row: Template, version: TemplateVersion) -> wire
     content = content_in(services, row, version)
     kind = wire.kind_of(content)
     parameters = {name: _parameter_view(each) for name, each in content.parameters.items()}
-    is_own = is_mine(row)
+    is_own = is_owned_by_caller(row)
     return wire.TemplateView(
         without_tenant(row.name), kind, version.number, row.active, version.digest,
         content.description,
@@ -110,7 +110,10 @@ def _parameter_view(parameter: Any) -> dict[str, Any]:
     from msgspec import to_builtins
 
     wanted: dict[str, Any] = to_builtins(parameter)
-    return {"type": "string", **(wanted if WHO.get().sees_payloads else hidden_parameter(wanted))}
+    return {
+        "type": "string",
+        **(wanted if PRINCIPAL.get().sees_payloads else hidden_parameter(wanted)),
+    }
 
 
 def _tags(row: Template, number: int) -> list[str]:
@@ -173,14 +176,15 @@ def _is_stored(row: Template, digest: str, wanted: wire.TemplateRequest) -> bool
 
 def _require_share(table: Templates, size: int) -> None:
     """Raises ProblemError if the tenant would exceed its share of the memory for templates."""
-    who = WHO.get()
-    if not who.tenant:
+    principal = PRINCIPAL.get()
+    if not principal.tenant:
         return
-    used = sum(row.size for row in table.page(who.prefix, "", ADDRESSES_MAX))
+    used = sum(row.size for row in table.page(principal.prefix, "", ADDRESSES_MAX))
     if used + size > TENANT_BYTES_MAX:
         raise ProblemError(
             "quota_exceeded",
-            f"the templates of {who.tenant} may have {TENANT_BYTES_MAX} bytes in total, counting "
+            f"the templates of {principal.tenant} may have {TENANT_BYTES_MAX} bytes in "
+            "total, counting "
             "all versions: delete unused templates",
         )
 
@@ -218,7 +222,7 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
                 name,
                 digest,
                 content,
-                WHO.get().label,
+                PRINCIPAL.get().label,
                 wanted.reason,
                 wanted.draft,
                 expected,

@@ -19,7 +19,7 @@ from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json, escape
 from cluster.api.jobs.description_and_metadata import extras_of
-from cluster.api.jobs.request_to_job_groups import group_alone
+from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.schedules.create_and_update import draft
 from cluster.api.schedules.request_to_plan import schedule_request
 from cluster.api.workflows.validate_and_plan_steps import plans_of
@@ -110,7 +110,7 @@ def _request_bytes_max(settings: Settings) -> int:
     return min(settings.request_max_bytes, BODY_BYTES_MAX + settings.payload_max_bytes)
 
 
-def require_room(placed: list[Place], values: dict[str, Any], settings: Settings) -> None:
+def check_expanded_size(placed: list[Place], values: dict[str, Any], settings: Settings) -> None:
     """Raises ProblemError if the values alone would make too large or too deep a request.
 
     A value is copied to each of its placeholders, so this is computed before anything is built."""
@@ -137,7 +137,7 @@ def filled_request(
     """Fills the template with these values and adds its tag. Raises Unfit and ProblemError."""
     kind = kind_of(content)
     tree, values = getattr(content, kind), values_of(content.parameters, given)
-    require_room(places(tree), values, settings)
+    check_expanded_size(places(tree), values, settings)
     made = with_references(filled(tree, values), tree, content.parameters, values)
     if not isinstance(made, dict):
         detail = (
@@ -235,7 +235,7 @@ async def try_request(services: Services, kind: str, request: Any) -> None:
             f"the template's job has too many tags: {TAGS_MAX - 1} tags are allowed",
             pointer="/tags",
         )
-    group_alone(request, services.clock.now_ms(), services.settings)
+    single_job_group(request, services.clock.now_ms(), services.settings)
     extras_of(request)
 
 

@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_QUEUE, SUBMIT_QUEUE, Need
 from cluster.api.endpoint_framework import Call, Header
 from cluster.api.errors import ProblemError
@@ -58,10 +58,10 @@ def is_own(entry: UndoEntry) -> bool:
     """Returns whether the caller may see this undo record. A tenant sees only its own records. A
     queue-scoped key sees only the records that it created, because others may concern other
     queues."""
-    who = WHO.get()
-    if who.tenant != entry.tenant and who.tenant:
+    principal = PRINCIPAL.get()
+    if principal.tenant != entry.tenant and principal.tenant:
         return False
-    return not who.queues or who.has_tenant or entry.by == who.signature
+    return not principal.queues or principal.has_tenant or entry.by == principal.signature
 
 
 async def open_undo(
@@ -74,7 +74,7 @@ async def open_undo(
     known = services.raft.state.tables.undo_log.entries.get(int(before or 0))
     if known is not None and known.action == action and is_own(known):
         return Opened(known.id)
-    command = BeginUndo(action, SIGNER.get(), WHO.get().tenant)
+    command = BeginUndo(action, SIGNER.get(), PRINCIPAL.get().tenant)
     return Opened((await propose(services, command)).number)
 
 

@@ -9,14 +9,14 @@ from typing import Any
 
 from cluster.actors.proposals.audit_context import one_entry
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.write_route_helpers import (
@@ -89,7 +89,7 @@ def _find(call: Call[Any, Any]) -> UndoEntry:
     entry = _log(call.services).entries.get(int(call.path("undo_id")))
     if entry is None or not is_own(entry):
         raise refusal(Rejected.UNKNOWN, about=_log(call.services))
-    if not WHO.get().may(NEEDS.get(entry.action, SUBMIT_QUEUE)):
+    if not PRINCIPAL.get().may(NEEDS.get(entry.action, SUBMIT_QUEUE)):
         raise ProblemError(
             "forbidden",
             f"this API key may not {entry.action}, so it may not undo that operation either",
@@ -148,14 +148,14 @@ async def _dry_run(services: Services, entry: UndoEntry, pages: list[UndoPage]) 
             break
         await asyncio.sleep(0)
         await services.raft.between_entries()
-        if _is_there(services, page):
+        if _is_in_undo_log(services, page):
             codes = predict_unrestorable(services.raft.state, page)
             count -= len(codes) if page.kind != "followed" else 0
             named |= codes
     return TakeBackAnswer(count, entry.lost, _items(services, named))
 
 
-def _is_there(services: Services, page: UndoPage) -> bool:
+def _is_in_undo_log(services: Services, page: UndoPage) -> bool:
     """Returns whether the page is still in the undo log. A concurrent request may have undone
     it."""
     return _log(services).pages.get(page.undo_id, {}).get(page.number) is page
@@ -209,12 +209,12 @@ def _items(services: Services, named: dict[int, int]) -> list[ItemResult]:
 async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
     """Undoes one page. Returns the minimum seconds that this should take under full load."""
     services, is_cancelled = call.services, page.kind == "cancelled"
-    if not _is_there(services, page):
+    if not _is_in_undo_log(services, page):
         return 0.0
     before_image = page.before_image() if is_cancelled else None
     completed = await _completed(call, before_image) if before_image else []
     turn_s = restore_cost(services.raft.state, page.jobs, before_image) / COST_PER_S
-    async with room_for_jobs(services, page.jobs if is_cancelled else 0):
+    async with reserve_job_quota(services, page.jobs if is_cancelled else 0):
         try:
             await propose(services, Undo(page.undo_id, page.number, completed))
         except ProblemError as problem:

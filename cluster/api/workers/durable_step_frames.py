@@ -50,7 +50,7 @@ def _new_function_facts(services: Services, worker_id: int, item: Held) -> tuple
         return 0, False
     if state.tables.functions.find(item.job_id) is not None or state.level < RELAYS:
         return 0, False
-    if services.step_room.pause_seconds(item.job_id):
+    if services.step_capacity.pause_seconds(item.job_id):
         return 0, False
     return view.created_ms, has_holds(services, view)
 
@@ -83,7 +83,7 @@ def _numbers(services: Services, moves: list[Save], codes: list[int]) -> list[in
     """Returns the record number of each saved step, or 0. A function sends one frame at a time, so
     these are its last records."""
     numbers, last = [0] * len(moves), dict[int, int]()
-    room, rows = services.step_room, services.raft.state.tables.functions.by_job
+    room, rows = services.step_capacity, services.raft.state.tables.functions.by_job
     is_below_watermarks = room.is_below_watermarks
     for place in range(len(moves) - 1, -1, -1):
         job_id = moves[place].job_id

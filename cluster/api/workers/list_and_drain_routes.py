@@ -7,7 +7,7 @@ from typing import Any
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import sees_worker
 from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
@@ -88,7 +88,7 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
 def parse_own(call: Call[Any, Any]) -> int:
     """Returns the worker id in the URL. Raises unknown_worker if the caller may not see it."""
     worker_id = parse_worker_id(call.path("worker_id"))
-    if WHO.get().queues and not sees_worker(call.services, worker_id):
+    if PRINCIPAL.get().queues and not sees_worker(call.services, worker_id):
         raise unknown_worker(worker_id)
     return worker_id
 
@@ -104,7 +104,9 @@ def find_worker(services: Services, worker_id: int) -> WorkerView:
 @routes.add("GET", "/v1/workers", "List workers in order of registration", need=READ_QUEUE)
 async def list_workers(call: Call[None, WorkersQuery]) -> wire.WorkersAnswer:
     limit, after_id = call.query.limit, decode_cursor(call.query.cursor)
-    found = views.workers(call.services.raft.state, after_id, limit + 1, WHO.get().visible_queues)
+    found = views.workers(
+        call.services.raft.state, after_id, limit + 1, PRINCIPAL.get().visible_queues
+    )
     answers = (worker_answer(call.services, view) for view in found[:limit])
     shown = await fitting_answers(call.services, answers)
     more = len(shown) < len(found)
@@ -157,11 +159,11 @@ RELEASES_MAX = 1_000  # Users choose the names, so only the newest are listed.
 async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
     """Releases that jobs wait for but no worker has come first. The others follow, starting with
     that of the newest worker. Workers without a release are counted under null."""
-    services, who, found = call.services, WHO.get(), dict[str, Counter[str]]()
+    services, principal, found = call.services, PRINCIPAL.get(), dict[str, Counter[str]]()
     state, slices = services.raft.state, Slices(services.clock)
     for row in reversed([*table.first_workers(state, COUNT_MAX)]):
         await slices.step()
-        if who.queues and not all(map(who.sees, row.spec.queues)):
+        if principal.queues and not all(map(principal.sees, row.spec.queues)):
             continue
         counts = found.setdefault(row.spec.labels.get(RELEASE, ""), Counter())
         counts["workers"] += 1
@@ -171,7 +173,11 @@ async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
     wanted = dict[str, Counter[str]]()
     for lane in list(services.ready.all_placed()):  # Copy, because lanes change during awaits.
         await slices.step()
-        if not (name := release_of(lane.wants)) or lane.head() is None or not who.sees(lane.queue):
+        if (
+            not (name := release_of(lane.wants))
+            or lane.head() is None
+            or not principal.sees(lane.queue)
+        ):
             continue
         counts = found[name] if name in found else wanted.setdefault(name, Counter())
         counts["waiting"] += sum(map(len, lane.lines()))

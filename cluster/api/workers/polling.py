@@ -15,13 +15,13 @@ from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 
 from cluster.actors.services_for_api import AttemptError, Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_this_cell, served_queues
 from cluster.api.access.role_permissions import REPORT, WORK
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes, respond
 from cluster.api.errors import ProblemError
-from cluster.api.http.client_disconnect import when_left
+from cluster.api.http.client_disconnect import on_client_disconnect
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.output_limits import TOO_LARGE, Outputs
@@ -92,7 +92,7 @@ async def register_worker(call: Call[WorkerRequest, Query]) -> web.Response:
         "poll",
     )
     number = await services.polls.register(spec)
-    services.registry.note_api_key(number, WHO.get().id)
+    services.registry.note_api_key(number, PRINCIPAL.get().id)
     location = {"Location": f"/v1/workers/w{number}"}
     return respond(RegisteredAnswer(f"w{number}", ttl_s), 201, location)
 
@@ -147,8 +147,10 @@ async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
     worker_id = parse_own(call)
     try:
         wait_s = max(call.body.wait, POLL_SECONDS_MIN)
-        when_left(call.request, partial(call.services.polls.wake, worker_id))
-        jobs = await call.services.polls.poll(worker_id, call.body.max, wait_s, call.is_gone)
+        on_client_disconnect(call.request, partial(call.services.polls.wake, worker_id))
+        jobs = await call.services.polls.poll(
+            worker_id, call.body.max, wait_s, call.has_disconnected
+        )
     except KeyError:
         raise unknown_worker(worker_id) from None
     if jobs:
@@ -177,7 +179,7 @@ async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
     registry.overrunning(worker_id, over)
     if body.cpu_cores is not None or body.memory_bytes is not None:
         registry.report_usage(worker_id, (body.cpu_cores, body.memory_bytes))
-    registry.note_api_key(worker_id, WHO.get().id)
+    registry.note_api_key(worker_id, PRINCIPAL.get().id)
     calls = [each for each in beat.stopping if may_finish(call.services.raft.state, each[0])]
     return HeartbeatAnswer(
         await attempt_answers(call.services, beat.gone),
@@ -202,7 +204,7 @@ def report_of(call: Call[Any, Query]) -> _Report:
     is unambiguous."""
     job_id = parse_job_id(call.path("job_id"))
     view = views.job(call.services.raft.state, job_id)
-    if view is not None and not WHO.get().sees(view.spec.queue):
+    if view is not None and not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     named: str | None = call.body.worker_id
     worker_id = 0 if named is None else parse_worker_id(named)

@@ -43,7 +43,7 @@ class _Measures:
         )
         return [(command, None)]
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         """Drops the measurements if the proposal fails. No job depends on them."""
 
 

@@ -38,20 +38,20 @@ class ResultCommitter:
         registry: WorkerRegistry,
         worker_id: int,
         outputs: Outputs,
-        put: Callable[[bytes], None],
-        ended: Callable[[Exception], None],
+        send_frame: Callable[[bytes], None],
+        on_failure: Callable[[Exception], None],
     ) -> None:
-        """Sets up the commits for one connection. `put` sends a frame to the worker. `ended` is
-        called once if a commit fails."""
-        self.items = 0
+        """Sets up the commits for one connection. `send_frame` sends a frame to the worker.
+        `on_failure` is called once if a commit fails."""
+        self.unacknowledged = 0
         self.has_ended = False
         self.measures: StreamMeasures | None = None  # set once the worker sends measurements
         self._registry = registry
         self._worker_id = worker_id
         self._outputs = outputs
         self._output_max_bytes = outputs.bytes_max
-        self._put = put
-        self._ended = ended
+        self._send_frame = send_frame
+        self._on_failure = on_failure
         # None stands for an empty list, so idle connections give the garbage collector less to
         # scan.
         self._waiting: list[Results] | None = None
@@ -65,7 +65,7 @@ class ResultCommitter:
     def add(self, frame: Results) -> None:
         if self.has_ended:
             return
-        self.items += len(frame.ids)
+        self.unacknowledged += len(frame.ids)
         items_max = FRAME_RESULTS_MAX if isinstance(frame, Completed) else ENDS_MAX
         for part in frame_codec.parts(frame, items_max):
             if not self._in_flight:
@@ -111,21 +111,23 @@ class ResultCommitter:
 
     def _propose(self) -> None:
         self._tries_left -= 1
-        done = _merge_successes(self._in_flight)
-        if done is None or self._needs_slow_check(done):
+        successes = _merge_successes(self._in_flight)
+        if successes is None or self._needs_slow_check(successes):
             self._task = asyncio.create_task(self._commit_in_task(self._in_flight))
             return
         if self.measures is not None:
-            self.measures.before_ends(done.job_ids)
+            self.measures.before_ends(successes.job_ids)
         try:
-            self._registry.completions.add(self._report(done))
+            self._registry.completions.add(self._build_report(successes))
         except Exception as error:
-            self.failed(error)
+            self.on_failed(error)
 
-    def _report(self, done: Completed) -> Report:
+    def _build_report(self, successes: Completed) -> Report:
         """Builds a report whose callback is this committer, so `on_applied` follows the commit."""
-        logs = done.logs and [frame_codec.cut_log(text) for text in done.logs]
-        return Report(self._worker_id, done.job_ids, done.attempts, done.outputs, logs, self)
+        logs = successes.logs and [frame_codec.cut_log(text) for text in successes.logs]
+        return Report(
+            self._worker_id, successes.job_ids, successes.attempts, successes.outputs, logs, self
+        )
 
     def on_applied(self, refused: list[int]) -> None:
         """Acknowledges the committed frames and starts the next. `refused` lists stale job ids."""
@@ -135,7 +137,7 @@ class ResultCommitter:
         stale = set(refused)
         for frame in frames:
             ids = frame.ids
-            self.items -= len(ids)
+            self.unacknowledged -= len(ids)
             stale_ids = [job_id for job_id in ids if job_id in stale] if stale else []
             if self._refused:
                 stale_ids = self._refused + stale_ids
@@ -143,12 +145,12 @@ class ResultCommitter:
                 self._refused = stale_ids or None
             else:
                 self._refused = None
-                self._put(encode(Ack(frame.seq, stale_ids)))
+                self._send_frame(encode(Ack(frame.seq, stale_ids)))
         self._notify_progress()
         if self._waiting is not None:
             self._commit_waiting(self._waiting)
 
-    def failed(self, error: Exception) -> None:
+    def on_failed(self, error: Exception) -> None:
         """Handles a failed proposal: retries it if the proposer was overloaded, or else stops."""
         if self.has_ended:
             return
@@ -158,7 +160,7 @@ class ResultCommitter:
             return
         self.has_ended = True
         self._notify_progress()
-        self._ended(error)
+        self._on_failure(error)
 
     def _notify_progress(self) -> None:
         progress, self._progress = self._progress, None
@@ -167,22 +169,22 @@ class ResultCommitter:
 
     # -- what is rare ----------------------------------------------------------------------------
 
-    def _needs_slow_check(self, done: Completed) -> bool:
+    def _needs_slow_check(self, successes: Completed) -> bool:
         """Returns whether the slow path is needed: an output is invalid or slow to check."""
-        if not done.outputs:
+        if not successes.outputs:
             return False
-        sizes = [len(output) for output in done.outputs if output]
+        sizes = [len(output) for output in successes.outputs if output]
         if max(sizes, default=0) <= min(SHALLOW_BYTES, self._output_max_bytes):
             return False
         return sum(sizes) > SCANNED_AT_ONCE_BYTES or any(
-            fault_of(output, self._output_max_bytes) for output in done.outputs
+            fault_of(output, self._output_max_bytes) for output in successes.outputs
         )
 
     async def _commit_in_task(self, frames: Sequence[Results]) -> None:
         try:
             refused = await self._commit(frames)
         except Exception as error:  # The worker waits for a response, whatever the error.
-            self.failed(error)
+            self.on_failed(error)
         else:
             self.on_applied(refused)
 
@@ -205,33 +207,35 @@ class ResultCommitter:
             return await registry.release(
                 worker_id, [h.job_id for h in held], [h.attempt for h in held]
             )
-        done = _merge_successes(frames)
-        return await self._commit_successes(done) if done is not None else []
+        successes = _merge_successes(frames)
+        return await self._commit_successes(successes) if successes is not None else []
 
-    async def _commit_successes(self, done: Completed) -> list[int]:
+    async def _commit_successes(self, successes: Completed) -> list[int]:
         """Commits successes. A job with an invalid output fails permanently; the others
         complete."""
-        faults = await self._faults(done)
+        faults = await self._faults(successes)
         refused = []
         if faults:
-            refused = await self._registry.fail(self._worker_id, _errors(done, faults))
-        rest = self._report(done.only([i for i in range(len(done.job_ids)) if i not in faults]))
+            refused = await self._registry.fail(self._worker_id, _errors(successes, faults))
+        rest = self._build_report(
+            successes.only([i for i in range(len(successes.job_ids)) if i not in faults])
+        )
         if not rest.job_ids:
             return refused
         return refused + await self._registry.complete(
             rest.worker_id, rest.job_ids, rest.attempts, rest.outputs, rest.logs
         )
 
-    async def _faults(self, done: Completed) -> dict[int, Fault]:
+    async def _faults(self, successes: Completed) -> dict[int, Fault]:
         """Checks the outputs without blocking, and returns the faults by index."""
         faults: dict[int, Fault] = {}
         checked_bytes = 0
-        for index, output in enumerate(done.outputs or ()):
+        for index, output in enumerate(successes.outputs or ()):
             checked_bytes += len(output or b"")
             if checked_bytes > SCANNED_AT_ONCE_BYTES:
                 await asyncio.sleep(0)
                 checked_bytes = len(output or b"")
-            fault = self._outputs.fault_of(done.job_ids[index], output)
+            fault = self._outputs.fault_of(successes.job_ids[index], output)
             if fault is not None:
                 faults[index] = fault
         return faults
@@ -239,16 +243,16 @@ class ResultCommitter:
 
 def _merge_successes(frames: Sequence[Results]) -> Completed | None:
     """Merges the `Completed` frames into one. Returns None if there are no successes."""
-    done = [frame for frame in frames if isinstance(frame, Completed)]
-    combined = frame_codec.joined(done) if done else None
+    successes = [frame for frame in frames if isinstance(frame, Completed)]
+    combined = frame_codec.joined(successes) if successes else None
     return combined if combined is not None and combined.job_ids else None
 
 
-def _errors(done: Completed, faults: dict[int, Fault]) -> list[AttemptError]:
+def _errors(successes: Completed, faults: dict[int, Fault]) -> list[AttemptError]:
     return [
         AttemptError(
-            done.job_ids[i], done.attempts[i], fault.code, fault.message, False,
-            frame_codec.cut_log(done.logs[i]) if done.logs else None,
+            successes.job_ids[i], successes.attempts[i], fault.code, fault.message, False,
+            frame_codec.cut_log(successes.logs[i]) if successes.logs else None,
         )
         for i, fault in faults.items()
     ]  # fmt: skip

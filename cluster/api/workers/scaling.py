@@ -10,7 +10,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
@@ -43,12 +43,12 @@ async def pools_of(
     scaling: Scaling, target_s: float = 0, *, misses_one: bool = False
 ) -> dict[str, SlotDemand]:
     """Returns the needs of the pools whose queues the caller may all see, by pool name."""
-    who, slices = WHO.get(), Slices(scaling.clock)
+    principal, slices = PRINCIPAL.get(), Slices(scaling.clock)
     seen: dict[PoolKey, SlotDemand] = {}
     found = await scaling.recommend(target_s, misses_one=misses_one)
     for (label, queues, tasks), need in found.items():
         await slices.step()
-        if all(map(who.sees, queues)):
+        if all(map(principal.sees, queues)):
             seen[label, tuple(map(without_tenant, queues)), tasks] = need
     names = names_of(seen)
     return {names[key]: seen[key] for key in sorted(seen, key=names.__getitem__)}

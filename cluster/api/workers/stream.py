@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cluster.actors.dispatch.assignment_wire_format import Assigned
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import SEND_AWAY_S
-from cluster.api.access.principals import WHO, Keyring, credential_in
+from cluster.api.access.principals import PRINCIPAL, Keyring, credential_in
 from cluster.api.access.queue_scope import require_this_cell, sees_worker, served_queues
 from cluster.api.access.role_permissions import WORK
 from cluster.api.endpoint_framework import Call, Query, Routes
@@ -123,7 +123,7 @@ class WorkerConnection:
         self._address = request.remote or ""
         self._keyring = request.app[KEYRING]
         self._credential = credential_in(request.headers)
-        self._prefix = WHO.get().prefix
+        self._prefix = PRINCIPAL.get().prefix
         self._drain_reason = ""  # set when the worker's API key is no longer valid
         self._sent_goodbye = False
         self._accepts_columns = False  # The worker accepts columnar job frames.
@@ -301,7 +301,7 @@ class WorkerConnection:
                 known_id = parse_worker_id(offer.worker_id)
             except ProblemError as problem:
                 raise BadFrame(problem.detail) from None
-            if WHO.get().queues and not sees_worker(self.services, known_id):
+            if PRINCIPAL.get().queues and not sees_worker(self.services, known_id):
                 known_id = 0
         running: list[wire.Attempt] = []
         for some in frame_codec.held_in_parts(offer.running):
@@ -312,7 +312,7 @@ class WorkerConnection:
         self._accepts_trace_context = wire.ORIGINS in offer.speaks
         self._accepts_woken = wire.WAKING in offer.speaks
         self.worker_id, drop = await self._registry.register(spec, known_id, running, self)
-        self._registry.note_api_key(self.worker_id, WHO.get().id)
+        self._registry.note_api_key(self.worker_id, PRINCIPAL.get().id)
         self._committer = ResultCommitter(
             self._registry, self.worker_id,
             Outputs(self.services.raft, self.services.settings.output_max_bytes),
@@ -436,8 +436,8 @@ class WorkerConnection:
         committer = self._committer
         assert committer is not None
         committer.add(frame)
-        if committer.items > RESULTS_WAITING_MAX:
-            while committer.items > RESULTS_WAITING_MAX // 2 and not committer.has_ended:
+        if committer.unacknowledged > RESULTS_WAITING_MAX:
+            while committer.unacknowledged > RESULTS_WAITING_MAX // 2 and not committer.has_ended:
                 await committer.wait_for_progress()
 
     def _on_commit_failed(self, error: Exception) -> None:
@@ -492,7 +492,7 @@ class WorkerConnection:
         await self._socket.close()
 
     async def _finish_commits(self, committer: ResultCommitter) -> None:
-        while committer.items and not committer.has_ended and not self._send_queue.closing:
+        while committer.unacknowledged and not committer.has_ended and not self._send_queue.closing:
             await committer.wait_for_progress()
         committer.stop()
 

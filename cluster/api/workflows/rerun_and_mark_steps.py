@@ -11,13 +11,13 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import find as find_schedule
 from cluster.api.schedules.runs_by_date import (
@@ -110,7 +110,9 @@ async def mark_step(call: Call[wire.MarkRequest, Query]) -> wire.WorkflowView:
     flow = _find(services, call.path("workflow_id"))
     place = _require_step(flow, request.step, "/step")
     output = b"" if request.output is UNSET else bytes(request.output)
-    command = MarkStep(flow.id, request.step, request.status == "skipped", output, WHO.get().label)
+    command = MarkStep(
+        flow.id, request.step, request.status == "skipped", output, PRINCIPAL.get().label
+    )
     if output:
         _check_output(flow, place, command)
     graph = state.tables.workflows.graphs[flow.id]
@@ -179,7 +181,7 @@ async def _runs_in(
     if records and planned:
         first, last = (date_of(planned[at], timezone) for at in (0, -1))
         has_run = await runs_by_occurrence(services, schedule, first, last)
-    tables, who = services.raft.state.tables, WHO.get()
+    tables, principal = services.raft.state.tables, PRINCIPAL.get()
     if not records and schedule.workflow is None:
         detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
         raise ProblemError("conflict", detail)
@@ -196,7 +198,9 @@ async def _runs_in(
             f"One rerun can cover {RUNS_MAX:,} runs with "
             f"{STEPS_IN_RUNS_MAX:,} steps in total. Split the range.",
         )
-    if who.queues and not all(who.sees(plan.spec.queue) for flow in flows for plan in flow.plans):
+    if principal.queues and not all(
+        principal.sees(plan.spec.queue) for flow in flows for plan in flow.plans
+    ):
         raise ProblemError(
             "forbidden",
             "A workflow run that you selected has a step in a queue that this API key may not "
@@ -272,7 +276,7 @@ async def _rerun(
         require_follow_ups(services.raft.state, command)
     elif runs:
         added = sorted((len(run.steps) - len(run.cancels) for run in runs), reverse=True)
-        async with room_for_jobs(services, sum(added[: command.max_parallel or None])):
+        async with reserve_job_quota(services, sum(added[: command.max_parallel or None])):
             await _propose(services, command)
     if (more := len(warnings) - WARNINGS_MAX) > 0:
         warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]

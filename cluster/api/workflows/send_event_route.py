@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from aiohttp import web
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -107,10 +107,10 @@ def _key(call: Call[wire.EventRequest, Query]) -> RequestKey:
 
 def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
     """Counts the request and the payloads of the jobs that it starts as one submission."""
-    submissions, who = call.request.app[SUBMISSIONS], WHO.get()
+    submissions, principal = call.request.app[SUBMISSIONS], PRINCIPAL.get()
     own_bytes = call.request.content_length or len(call.raw)
-    submissions.refund(who, own_bytes)
-    submissions.count(call.services, who, own_bytes + job_bytes)
+    submissions.refund(principal, own_bytes)
+    submissions.count(call.services, principal, own_bytes + job_bytes)
 
 
 async def _require_room(services: Services, name: str, payload_bytes: int) -> None:

@@ -60,7 +60,7 @@ def plans_of(
     """Returns the step plans in dependency order. `fill` adds the options that tasks declare. This
     generator yields wherever other work may run. Raises ProblemError."""
     check_label(request.name, "/name")
-    flattened = yield from lay_out(request, fill)
+    flattened = yield from flatten_steps(request, fill)
     try:
         plans = yield from _plans(flattened, settings)
     except ProblemError as problem:
@@ -377,7 +377,9 @@ class FlattenedStep(NamedTuple):
     is_whole: bool = False
 
 
-def lay_out(request: WorkflowRequest, fill: Substitute | None = None) -> Steps[list[FlattenedStep]]:
+def flatten_steps(
+    request: WorkflowRequest, fill: Substitute | None = None
+) -> Steps[list[FlattenedStep]]:
     """Returns all steps flattened, with their inherited options. This generator yields wherever
     other work may run, because hundreds of nested workflows take a second. Raises ProblemError."""
     flattened: list[FlattenedStep] = []

@@ -16,8 +16,8 @@ from msgspec import UNSET, Meta, Raw
 from cluster.actors.payloads.tenant_key_cache import KeyMissing
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.payload_redaction import shown_cause
-from cluster.api.access.principals import WHO
+from cluster.api.access.payload_redaction import visible_cause
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import key_as_given, require_follow_ups, stored_workflow_key
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
@@ -27,7 +27,7 @@ from cluster.api.errors import ProblemError, refusal, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import output_json, reason_of, time_field
-from cluster.api.jobs.admission import admit, room_for_jobs
+from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.job_dependencies import require_links
 from cluster.api.jobs.lookup_and_listing import (
@@ -118,7 +118,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
     try:
         wanted = Counter(plan.spec.queue for plan in plans if plan.has_job)
         admit(services, wanted)
-        async with room_for_jobs(services, len(plans), wanted):
+        async with reserve_job_quota(services, len(plans), wanted):
             result = await propose(services, command)
     except ProblemError as problem:
         if (answered := await earlier_result_if_full(services, key, problem)) is None:
@@ -198,7 +198,7 @@ async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.Workflow
     query = call.query
     items: list[wire.WorkflowSummary] = []
     before_id, state = decode_cursor(query.cursor), call.services.raft.state
-    seen, slices = WHO.get().visible_queues, Slices(call.services.clock)
+    seen, slices = PRINCIPAL.get().visible_queues, Slices(call.services.clock)
     since_ms = round(query.since.timestamp() * 1000) if query.since else 0
     until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
     for view in views.workflows(state, before_id, query.status, query.name, seen):
@@ -239,7 +239,7 @@ def _start_payload(services: Services, workflow_id: int) -> bytes:
     """Returns the decrypted arguments of a workflow, or b"" if the list cannot show them. A key
     that may not see payloads gets b"", so that it cannot learn them by searching."""
     payload = views.start_payload(services.raft.state, workflow_id)
-    if not WHO.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
+    if not PRINCIPAL.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
         return b""
     try:
         return split_origin(decrypt_payload(services, payload))[0]
@@ -288,7 +288,7 @@ async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.W
     view = find_workflow(call.services, call.path("workflow_id"))
     failed_only = call.body.failed_only
     steps = sum(not failed_only or step.status != "completed" for step in view.steps)
-    async with room_for_jobs(call.services, steps):
+    async with reserve_job_quota(call.services, steps):
         return await _change(call.services, view.id, RetryWorkflow(view.id, failed_only))
 
 
@@ -361,8 +361,8 @@ def _require_visible(view: WorkflowView | None, text: str) -> WorkflowView:
 
 def _is_seen(view: WorkflowView) -> bool:
     """Returns whether the caller may use the queues of all the workflow's steps."""
-    who = WHO.get()
-    return not who.queues or all(who.sees(step.queue) for step in view.steps)
+    principal = PRINCIPAL.get()
+    return not principal.queues or all(principal.sees(step.queue) for step in view.steps)
 
 
 # -- answers -------------------------------------------------------------------------------------
@@ -379,7 +379,7 @@ def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
         "name": view.name,
         "key": key_as_given(view.key) or None,
         "status": view.status,
-        "reason": explained(shown_cause(view.reason)) or None,
+        "reason": explained(visible_cause(view.reason)) or None,
         "created_at": time_field(view.created_ms),
         "deadline": time_field(view.deadline_ms),
         "finished_at": time_field(view.ended_ms),
@@ -395,7 +395,7 @@ async def workflow_answer(services: Services, view: WorkflowView) -> wire.Workfl
         if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
             lookups += 1
             output = await _output(services, step.job_id)
-        reason = explained(shown_cause(step.reason)) or _pending_reason(services, step)
+        reason = explained(visible_cause(step.reason)) or _pending_reason(services, step)
         steps.append(step_answer(step, reason, output_json(output)))
     return wire.WorkflowView(**head(view), steps=steps)
 
@@ -481,7 +481,7 @@ def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire
             counts.total, counts.completed, counts.failed, counts.open,
             counts.total - counts.completed - counts.failed - counts.open,
         ) if counts is not None else None,
-        [wire.ItemError(str(job_id), shown_cause(text)) for job_id, text in step.errors],
+        [wire.ItemError(str(job_id), visible_cause(text)) for job_id, text in step.errors],
         wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,
         marked=step.marked, reruns=step.reruns,
     )  # fmt: skip
@@ -504,7 +504,7 @@ def quote_event_data(services: Services, request: WorkflowRequest) -> None:
     job = job_views.job(services.raft.state, int(found[1])) if found else None
     if job is None or job.spec.name != f"begin {request.name}":
         return
-    if WHO.get().sees(job.spec.queue) and (
+    if PRINCIPAL.get().sees(job.spec.queue) and (
         strings := strings_in(decrypt_payload(services, job.payload))
     ):
         _quote(request.steps, strings)

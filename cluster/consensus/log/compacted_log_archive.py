@@ -54,7 +54,7 @@ class ArchiveContents(NamedTuple):
         return [*first, *self.snapshots]
 
 
-def kept_in(folder: Path) -> ArchiveContents:
+def list_archive(folder: Path) -> ArchiveContents:
     """List the contiguous segments and usable snapshots in an archive folder. Raises OSError."""
     paths = sorted(folder.iterdir()) if folder.is_dir() else []
     segments = [
@@ -151,7 +151,7 @@ class LogArchive:
             path.unlink(missing_ok=True)
             total -= stats[path].st_size
 
-        kept = kept_in(self._folder)
+        kept = list_archive(self._folder)
         segments, starts = kept.segments, kept.starts
         of_use = {each.path for each in segments} | {each.path for each in starts}
         for path in set(stats) - of_use:

@@ -71,7 +71,7 @@ class Space(RaftComponent):
     def may_campaign(self) -> bool:
         """Return whether this node may campaign. A sole voter always may, so that it can report
         errors."""
-        return not self.is_out or self._roster.is_alone
+        return not self.is_out or self._roster.is_only_voter
 
     def refusal(self) -> str | None:
         """Return the reason why the leader cannot accept proposals, or None."""

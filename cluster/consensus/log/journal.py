@@ -121,7 +121,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     def setRaftCommitIndex(self, raft_commit_index: int) -> None:
         self._committed = raft_commit_index
 
-    def committed_here(self) -> int:
+    def durable_commit_index(self) -> int:
         """Return the last index that is both committed and durable here. Any thread may call this.
 
         The result is 0 until that includes a state machine command, because earlier entries can
@@ -401,7 +401,7 @@ class ReadAhead:
     thread, and then `done()` on the loop, and wakes consensus."""
 
     def __init__(self, aside: Callable[[Callable[[], None], Callable[[], None]], None]) -> None:
-        self._aside = aside
+        self._run_in_background = aside
         self._reads: deque[dict[int, tuple[object, bytes]]] = deque(maxlen=READS_KEPT)
         self._asked: set[int] = set()
 
@@ -427,7 +427,7 @@ class ReadAhead:
             self._asked.discard(index)
             self._reads.append(read)
 
-        self._aside(job, done)
+        self._run_in_background(job, done)
 
     def clear(self) -> None:
         self._reads.clear()

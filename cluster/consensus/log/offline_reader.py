@@ -17,7 +17,13 @@ from cluster.consensus.snapshots.store import SnapshotStore
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
 from . import records
-from .compacted_log_archive import FIRST_INDEX, FOLDER, ArchiveContents, ArchivedSegment, kept_in
+from .compacted_log_archive import (
+    FIRST_INDEX,
+    FOLDER,
+    ArchiveContents,
+    ArchivedSegment,
+    list_archive,
+)
 from .data_folder_lock_and_checks import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
 from .file_system_interface import FILES
 from .recovery import NAME, Entry, Recovered, read_journal, read_segment
@@ -63,7 +69,7 @@ def read_folder(root: Path) -> FolderLog:
             # out below.
             snapshots = store.all()[::-1]
             found = _read_copy(root / JOURNAL_FOLDER, identity.cluster)
-            past = _leading_to(found, kept_in(root / FOLDER))
+            past = _leading_to(found, list_archive(root / FOLDER))
             break
         except FileNotFoundError:
             if not tries_left:

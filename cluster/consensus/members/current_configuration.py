@@ -42,7 +42,7 @@ class Roster:
         self.is_unsettled = not self.current.incarnation or any(
             m.standing == "joining" or not m.folder for m in self.current.members
         )
-        self.is_alone = voters == (self._node_id,)
+        self.is_only_voter = voters == (self._node_id,)
         self.quorum = majority(len(voters))
         # Members of an older configuration may be needed until the newer one is committed.
         known = {peer for _, members in self._log for peer in members.ids}

@@ -47,51 +47,51 @@ class Applier:
         self._counters = counters
         self._guards = guards
         self._in_slices = guards.on("apply_slice")
-        self._begun: tuple[int, Steps] | None = None  # the entry that is being applied
+        self._in_progress: tuple[int, Steps] | None = None  # the entry that is being applied
 
     @property
     def is_midway(self) -> bool:
         """True while an entry is partly applied."""
-        return self._begun is not None
+        return self._in_progress is not None
 
     def close(self) -> None:
         """Abandon a partly applied entry, because the node stops or a snapshot has superseded
         it."""
-        if self._begun is not None:
+        if self._in_progress is not None:
             # The generator is running if the entry itself is stopping the node.
             with suppress(ValueError):
-                self._begun[1].close()
+                self._in_progress[1].close()
 
     def apply(self, commit: int) -> None:
         """Apply entries up to the index `commit`, or until the time slice ends."""
         engine = self._engine
-        if self._begun is not None and self._begun[0] <= engine.applied_index:
+        if self._in_progress is not None and self._in_progress[0] <= engine.applied_index:
             self.close()
-            self._begun = None
+            self._in_progress = None
         engine.commit_index = max(commit, engine.applied_index)
         index = engine.applied_index
         if index >= commit:
             return
         # Return after finishing a resumed entry, so that tasks waiting for it run before the next.
-        limit, is_resumed = now() + SLICE_S, self._begun is not None
+        deadline, is_resumed = now() + SLICE_S, self._in_progress is not None
         while index < commit and self._journal.is_entry_in_memory(index + 1):
             command, index, term = self._journal.entry_at(index + 1)
-            if self._begun is None:
-                self._begun = index, self._steps(command, index)
-            steps = self._begun[1]
+            if self._in_progress is None:
+                self._in_progress = index, self._apply_entry(command, index)
+            steps = self._in_progress[1]
             try:
                 while True:
                     next(steps)
-                    if now() > limit and self._in_slices:
+                    if now() > deadline and self._in_slices:
                         return
             except StopIteration as done:
-                self._begun = None
+                self._in_progress = None
                 engine.applied_index = index
                 self._proposals.applied(index, term, done.value)
-            if (is_resumed or now() > limit) and self._in_slices:
+            if (is_resumed or now() > deadline) and self._in_slices:
                 return
 
-    def _steps(self, command: bytes, index: int) -> Steps:
+    def _apply_entry(self, command: bytes, index: int) -> Steps:
         """Apply one entry, skipping no-ops and configurations. An exception from the state machine
         becomes the result and does not stop the log (A11, C1)."""
         if command[:1] != COMMAND:

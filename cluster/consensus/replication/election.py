@@ -99,7 +99,7 @@ class Election(RaftComponent):
             engine.rearm()  # Non-voters and nodes with a full disk do not campaign.
             return
         self._is_transfer = self._asked_to_lead
-        if self._asked_to_lead or self._won or self._roster.is_alone:
+        if self._asked_to_lead or self._won or self._roster.is_only_voter:
             self._asked_to_lead = self._won = False
             self._counters.elections_started += 1
             return
@@ -188,7 +188,7 @@ class Election(RaftComponent):
             self._granted.clear()
             self._won = False
         engine = self._engine
-        if not self._won and engine.deadline > 0 and not self._roster.is_alone:
+        if not self._won and engine.deadline > 0 and not self._roster.is_only_voter:
             engine.deadline = max(engine.deadline, now() + self._grace())
 
     def _grace(self) -> float:

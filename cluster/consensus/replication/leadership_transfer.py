@@ -49,7 +49,7 @@ async def transfer_leadership(
     return core.engine.leader() or target
 
 
-async def give_way(core: Core, wake: Callable[[], None], successor: str) -> None:
+async def transfer_or_step_down(core: Core, wake: Callable[[], None], successor: str) -> None:
     """Try to transfer leadership to `successor`. If that fails and the disk is full, step down."""
     try:
         await transfer_leadership(core, wake, successor, GIVE_WAY_MS)
@@ -69,12 +69,12 @@ async def _try(core: Core, wake: Callable[[], None], target: str) -> bool:
     it ignored the request to campaign. Proposals resume in every case."""
     waits = core.guards.on("c11_transfer_waits")
     if waits:
-        await _until(lambda: _behind(core, target) <= NEAR_ENTRIES)
+        await _until(lambda: _lag_of(core, target) <= NEAR_ENTRIES)
     core.intake_open, was_requested = not waits, False
     try:
         async with asyncio.timeout(core.config.election_max_ms / 1000):
             if waits:
-                await _until(lambda: _behind(core, target) == 0 and _all_answered(core))
+                await _until(lambda: _lag_of(core, target) == 0 and _all_answered(core))
             core.send_queue.send(target, TimeoutNow(core.engine.term))
             was_requested = True
             await _until(lambda: not core.engine.is_leader)
@@ -117,7 +117,7 @@ def choose(core: Core, target: str | None) -> str:
     return target
 
 
-def _behind(core: Core, target: str) -> int:
+def _lag_of(core: Core, target: str) -> int:
     """Return how many entries the target's disk lacks."""
     if not core.engine.is_leader:
         raise TransferError("leadership was lost during the leadership transfer")

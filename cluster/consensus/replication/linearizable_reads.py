@@ -188,7 +188,7 @@ class Reads(RaftComponent):
     def _commit_index(self) -> int:
         """Return the commit index. On a sole voter, it is limited to the durable index (A9)."""
         commit = self._engine.commit_index
-        if not self._roster.is_alone or not self._guards.on("a9_own_disk"):
+        if not self._roster.is_only_voter or not self._guards.on("a9_own_disk"):
             return commit
         return min(commit, self._journal.durable_index)
 

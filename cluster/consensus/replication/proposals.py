@@ -63,7 +63,7 @@ class Proposals:
         exceeded."""
         proposal = Proposal(entry, callback, now(), len(entry))
         if refusal is None:
-            refusal = self._no_room(len(entry))
+            refusal = self._capacity_error(len(entry))
         if refusal is not None:
             self._ended.append((proposal, ProposalOutcome.REFUSED, refusal))
             return
@@ -140,7 +140,7 @@ class Proposals:
                     _already_ended
                 )
 
-    def call_back(self) -> None:
+    def run_callbacks(self) -> None:
         """Call the callbacks of ended proposals. Exceptions are logged and counted."""
         while self._ended:
             proposal, outcome, result = self._ended.popleft()
@@ -153,7 +153,7 @@ class Proposals:
                     "keeps running"
                 )
 
-    def _no_room(self, size: int) -> str | None:
+    def _capacity_error(self, size: int) -> str | None:
         config = self._config
         if size > config.entry_bytes_max:
             return f"the entry has {size} bytes, the limit is {config.entry_bytes_max}"

@@ -333,7 +333,7 @@ class Replicator(RaftComponent):
         until it is OWN_LAG_ENTRIES_MAX entries behind."""
         journal, roster, commit = self._journal, self._roster, self._engine.commit_index
         last = journal.last_index
-        if commit == last or (self._furthest <= commit and not roster.is_alone):
+        if commit == last or (self._furthest <= commit and not roster.is_only_voter):
             return commit
         durable = journal.durable_index if self._counts_own_disk else last
         known = self._progress

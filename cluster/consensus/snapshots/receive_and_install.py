@@ -53,7 +53,7 @@ class Installer:
         self._machine = machine
         self._receiver = receiver
         self._store = store
-        self.run_aside: Callable[[Callable[[], None]], None] = lambda job: job()
+        self.run_in_background: Callable[[Callable[[], None]], None] = lambda job: job()
         if isinstance(machine, LoadsInBackground):
             loads = machine
             receiver.load = lambda snapshot: loads.load(store.read(snapshot))
@@ -101,7 +101,7 @@ class Installer:
             return
         members = self._store.members(snapshot)
         if arrived.adopt is not None:
-            self.run_aside(arrived.adopt())
+            self.run_in_background(arrived.adopt())
         else:
             restore(self._machine, self._store, snapshot)
         keeps_log = journal.term_at(snapshot.index) == snapshot.term

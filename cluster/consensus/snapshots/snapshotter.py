@@ -56,7 +56,7 @@ class Snapshotter:
         self._store = store
         self._disk = disk
         self._host = host
-        self._aside = host.background_runner()
+        self._run_in_background = host.background_runner()
         self._task: asyncio.Task[int] | None = None
         self._examination: asyncio.Task[None] | None = None
         self._closing = False
@@ -118,7 +118,7 @@ class Snapshotter:
 
     def abort(self) -> None:
         self._closing = True
-        self._aside.kill()
+        self._run_in_background.kill()
         for task in (self._examination, self._task):
             if task is not None:
                 task.cancel()
@@ -182,7 +182,7 @@ class Snapshotter:
         watch = asyncio.create_task(self._watch(path))
         self._core.run_soon()  # The fork is slow, so continue in the next loop iteration.
         try:
-            await self._aside.run(work)
+            await self._run_in_background.run(work)
         except SnapshotError as error:
             if watch.done():
                 raise SnapshotError(
@@ -203,7 +203,7 @@ class Snapshotter:
                 size = self._store.bytes_of(path)
             if size != before:
                 grown_at = now()
-        self._aside.kill()
+        self._run_in_background.kill()
 
     async def _history_is_safe(self, index: int) -> None:
         """Wait until the history is durable up to `index`. On failure the log is kept, and if it

@@ -140,12 +140,12 @@ class Chunk:
         """Returns one field of all rows, and caches it."""
         found = self._columns.get(name)
         if found is None:
-            found = self._columns[name] = self.taken_apart(name)
+            found = self._columns[name] = self.uncached_column(name)
             if self.on_growth is not None:
                 self.on_growth(column_encodings.unpacked_bytes(self._packed[_PLACES[name]], found))
         return found
 
-    def taken_apart(self, name: str) -> list[Any]:
+    def uncached_column(self, name: str) -> list[Any]:
         """Returns one field of all rows without caching it."""
         packed = self._packed[_PLACES[name]]
         if packed is None:
@@ -163,7 +163,7 @@ class Chunk:
         packed = self._packed[_PLACES[name]]
         if packed is None or isinstance(packed, ConstantColumn):
             return [_DEFAULTS[name] if packed is None else packed.value] * len(ends)
-        found = self.taken_apart(name)
+        found = self.uncached_column(name)
         return found if len(ends) == self._count else [found[end - 1] for end in ends]
 
     def memory_bytes(self) -> int:
@@ -238,7 +238,7 @@ def select_rows(rows: Chunk, positions: Sequence[int]) -> Values:
     """Returns the columns of the rows at `positions`, for `encode`."""
     values: Values = {}
     for name in filter(rows.has, FIELDS):
-        column = rows.taken_apart(name)
+        column = rows.uncached_column(name)
         found = [column[each] for each in positions]
         values[name] = list(map(_frozen, found)) if name in NESTED else found
     return values
@@ -251,7 +251,7 @@ def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
     present = [name for name in FIELDS if any(each.has(name) for each in chunks)]
     combined: Values = {}
     for name in present:
-        found = list(chain.from_iterable(each.taken_apart(name) for each in chunks))
+        found = list(chain.from_iterable(each.uncached_column(name) for each in chunks))
         combined[name] = list(map(_frozen, found)) if name in NESTED else found
     for positions in _split_duplicates(ids):
         if len(positions) == len(ids) and all(map(lt, ids, ids[1:])):

@@ -22,12 +22,12 @@ class Arrivals:
     def __init__(self, now_ms: int) -> None:
         self._now_ms = self.since_ms = now_ms
         self.now = now_ms // STEP_MS
-        self._came: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
+        self._arrival_counts: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
 
     def add(self, lane: Lane, due: Mapping[int, int]) -> None:
         """Adds the number of jobs, finished or not, that became due in each step. Ignores negative
         counts, which occur when an undo is known before the outcome that it reverses."""
-        self._came[lane].update(+Counter(due))
+        self._arrival_counts[lane].update(+Counter(due))
 
     @property
     def knows_day(self) -> bool:
@@ -36,11 +36,11 @@ class Arrivals:
 
     def lanes(self) -> Iterator[Lane]:
         """Yields the lanes that had arrivals."""
-        yield from self._came
+        yield from self._arrival_counts
 
     def count_between(self, lane: Lane, first: int, last: int | None = None) -> int:
         """Returns the number of arrivals in the steps from `first` through `last`."""
-        steps = self._came[lane]
+        steps = self._arrival_counts[lane]
         return sum(
             steps.get(step, 0) for step in range(first, (first if last is None else last) + 1)
         )
@@ -48,7 +48,7 @@ class Arrivals:
     def expected(self, lane: Lane, step: int) -> float:
         """Returns the expected arrivals in a step, discounting a peak seen on only one day."""
         first = step - DAY * (max(step - self.now, 0) // DAY + 1)
-        jobs = self._came[lane].get(first, 0)
+        jobs = self._arrival_counts[lane].get(first, 0)
         if not jobs or (first - DAY) * STEP_MS < self.since_ms:
             return jobs
         one, other = (
@@ -85,7 +85,7 @@ class Arrivals:
         """Yields (queue, (actual, expected)) for queues whose arrivals in the last hour differ
         greatly from the day before."""
         now, days = Counter[str](), [Counter[str]() for _ in range(3)]
-        for lane in self._came:
+        for lane in self._arrival_counts:
             now[lane[0]] += self.count_between(lane, self.now - HOUR + 1, self.now)
             for shift, day in zip((0, -NEAR, NEAR), days, strict=True):
                 last = self.now - DAY + shift

@@ -123,7 +123,7 @@ class ChildWaits:
                     if all(self._counts(run, (queue, "")) for queue in flow.queues):
                         found[source_of(tables.workflows.by_id[each])].append(each)
                 elif (job := tables.jobs.find(each)) is not None:
-                    lane = job.kind.lane
+                    lane = job.spec_row.lane
                     if lane not in counts:
                         counts[lane] = self._counts(run, lane)
                     if counts[lane]:

@@ -245,7 +245,7 @@ class Parts:
             first = jobs.get(row.first)
             if first is None:
                 continue
-            spec = first.kind.spec
+            spec = first.spec_row.spec
             kind = self._kinds.of(spec.queue, spec.name, spec.priority)
             after = tuple(self._watch(each) for each in row.open if each in jobs)
             due_ms = row.run_at_ms - self._now_ms if row.run_at_ms else 0.0

@@ -137,7 +137,7 @@ def _priorities(store: Store, hours: list[EncodedTotals]) -> dict[Lane, int]:
                 break
             rows, next_id = store.page(Query(queue=lane[0], name=lane[1]), next_id, 1)
             if rows:
-                found[lane] = finished_of(rows[0]).job.kind.spec.priority
+                found[lane] = finished_of(rows[0]).job.spec_row.spec.priority
                 break
     return found
 

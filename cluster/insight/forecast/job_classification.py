@@ -36,9 +36,9 @@ class JobKinds:
         self, state: State, force: ForecastPools, usual: RunStatistics, now_ms: int
     ) -> None:
         self._state, self._force, self._usual, self._now_ms = state, force, usual, now_ms
-        self._room = Headroom(lambda: state, lambda: now_ms)
-        self._room.has_new_tenants()
-        self._uses_fair_share = self._room.has_weights or bool(self._room.tenants)
+        self._headroom = Headroom(lambda: state, lambda: now_ms)
+        self._headroom.has_new_tenants()
+        self._uses_fair_share = self._headroom.has_weights or bool(self._headroom.tenants)
         self._known: dict[tuple[str, str, float, Apart], int] = {}
         self._lasting: dict[tuple[int, float], int] = {}
         self._subjects: dict[Subject, int] = {}
@@ -78,7 +78,7 @@ class JobKinds:
         return self._lasting[kind, run_ms]
 
     def tenant_of(self, queue: str) -> str:
-        return self._room.tenant_of(queue)
+        return self._headroom.tenant_of(queue)
 
     def _new(self, queue: str, task: str, priority: float, apart: Apart) -> Kind:
         tables, force = self._state.tables, self._force
@@ -135,7 +135,7 @@ class JobKinds:
     def _fair_shares(self, queue: str) -> tuple[int, int]:
         if not self._uses_fair_share:
             return -1, -1
-        room, tenant = self._room, self._room.tenant_of(queue)
+        room, tenant = self._headroom, self._headroom.tenant_of(queue)
         found = self._turn("tenant", tenant, room.tenant_weight(tenant)) if room.tenants else -1
         own = self._turn("queue", queue, room.queue_weight(queue)) if room.has_weights else -1
         return found, own
@@ -164,7 +164,7 @@ class JobKinds:
     def _shared_limit(self, subject: Subject, gate: str) -> int:
         """Returns the index of the shared limit for a group of key values or a lock."""
         if subject not in self._subjects:
-            places, starts, at_once = self._crowds.room_of(subject)
+            places, starts, at_once = self._crowds.capacity_of(subject)
             tolerance_ms = at_once / starts if starts < ENDLESS else 0.0
             self._subjects[subject] = self._add(Limit(gate, places, 1 / starts, tolerance_ms))
         return self._subjects[subject]

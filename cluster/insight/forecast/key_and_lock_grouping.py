@@ -57,7 +57,7 @@ class KeyGroups:
                 asked[lock(name)] += count
         groups = defaultdict[tuple[str, LimitCapacity], list[Subject]](list)
         for subject, _ in asked.most_common()[KEYS_MAX:]:
-            groups[subject.name, self.room_of(subject)].append(subject)
+            groups[subject.name, self.capacity_of(subject)].append(subject)
         found: dict[Subject, Subject] = {}
         for number, ((name, room), members) in enumerate(groups.items()):
             crowd = Subject("key", name, f"\0{number}")
@@ -80,7 +80,7 @@ class KeyGroups:
             ]
             self.joined.update(dict.fromkeys(members, (tuple(mean), wants, locks)))
 
-    def room_of(self, subject: Subject) -> LimitCapacity:
+    def capacity_of(self, subject: Subject) -> LimitCapacity:
         """Returns the capacity of a group, a key value or a lock."""
         if subject in self.rooms:
             return self.rooms[subject]

@@ -290,8 +290,23 @@ class _WaitingLine:
     """The simulated queue of the waiting jobs of one kind."""
 
     __slots__ = (
-        "again", "at", "credit", "first", "kind", "limits", "lots", "number", "pause", "pools",
-        "queue", "runs", "runs_twice", "share", "sorted_runs", "tenant", "varies",
+        "carried_retries",
+        "credit",
+        "first",
+        "kind",
+        "limits",
+        "lots",
+        "next_run_time",
+        "number",
+        "pause",
+        "pools",
+        "queue",
+        "runs",
+        "runs_twice",
+        "share",
+        "sorted_runs",
+        "tenant",
+        "varies",
     )  # fmt: skip
 
     def __init__(self, kind: Kind, number: int, step_ms: float) -> None:
@@ -302,9 +317,9 @@ class _WaitingLine:
         self.runs_twice: list[float] = []  # computed when a job of a part is first retried
         # The mean fraction of a slot that a job uses in its first step.
         self.first = sum(min(run, 1.0) for run in self.runs) / len(self.runs)
-        self.at = 0  # index of the next run time
+        self.next_run_time = 0  # index of the next run time
         self.credit = 0.0
-        self.again = kind.again  # fractional retries carried over to later attempts
+        self.carried_retries = kind.again  # fractional retries carried over to later attempts
         self.pause = kind.pause_ms / step_ms
         # Each lot is [due time, jobs, part, run time of the previous attempt].
         self.lots: deque[list[float]] = deque()
@@ -318,9 +333,9 @@ class _WaitingLine:
         runs, count = self.runs, len(self.runs)
         each, rest = divmod(jobs, count)
         found = [(run, each) for run in runs] if each else []
-        for place in range(self.at, self.at + rest):
+        for place in range(self.next_run_time, self.next_run_time + rest):
             found.append((runs[place % count], 1))
-        self.at = (self.at + rest) % count
+        self.next_run_time = (self.next_run_time + rest) % count
         return found
 
     def end_distribution(self, at: float, jobs: int, ran: float) -> StartedJobs:
@@ -331,7 +346,7 @@ class _WaitingLine:
         self.runs_twice = self.runs_twice or two_attempts_distribution(self.sorted_runs)
         return StartedJobs(at - ran, jobs, self.runs_twice, self.varies)
 
-    def at_work(self, ran: float, left: float) -> StartedJobs:
+    def running_distribution(self, ran: float, left: float) -> StartedJobs:
         """Return the end distribution of jobs that have already run for `ran`, with a count of
         0."""
         longer = [run - ran for run in self.sorted_runs if run > ran > 0]
@@ -339,9 +354,9 @@ class _WaitingLine:
 
     def repeated(self, attempts: int) -> int:
         """Return how many of these attempts are retried."""
-        self.again += attempts * self.kind.again
-        found = int(self.again + EPSILON)
-        self.again -= found
+        self.carried_retries += attempts * self.kind.again
+        found = int(self.carried_retries + EPSILON)
+        self.carried_retries -= found
         return found
 
 
@@ -375,7 +390,7 @@ class _Simulation:
         self._coming: list[list[tuple[float, int, int, int, float]]] = [[] for _ in range(steps)]
         self._ends: list[list[int]] = [[] for _ in range(steps + 1)]  # parts by end step
         # The jobs of each part that have not started their final attempt.
-        self._left = [each.jobs + sum(jobs for _, jobs in each.lots) for each in outlook.parts]
+        self._unstarted = [each.jobs + sum(jobs for _, jobs in each.lots) for each in outlook.parts]
         self._after = [len(each.after) for each in outlook.parts]
         self._then: dict[int, list[int]] = {}
         self._last = [0.0] * len(outlook.parts)
@@ -383,7 +398,7 @@ class _Simulation:
         self._ended: list[float | None] = [None] * len(outlook.parts)
         self._later = [0.0] * len(outlook.parts)
         self._begun: dict[int, list[StartedJobs]] = {}  # started jobs, by part
-        self._at_work: dict[tuple[int, int, int], StartedJobs] = {}  # by part, kind and start time
+        self._running: dict[tuple[int, int, int], StartedJobs] = {}  # by part, kind and start time
 
     def _line(self, kind: Kind, number: int) -> _WaitingLine:
         line = _WaitingLine(kind, number, self._step_ms)
@@ -403,7 +418,7 @@ class _Simulation:
             if not part.after:  # Do this first, because a part without jobs left would end at once.
                 self._begin(number, part, 0)
         for each in outlook.running:
-            self._go_on(each)
+            self._resume_running(each)
         for cohort in outlook.lots:
             due = cohort.due_ms / step_ms
             self._need(cohort.part, cohort.kind, cohort.jobs, max(due, 0.0))
@@ -423,7 +438,7 @@ class _Simulation:
             queue.waits.append(queue.waiting)
         return Answer(self._queues, self._ended, [each * step_ms for each in self._later])
 
-    def _go_on(self, each: Running) -> None:
+    def _resume_running(self, each: Running) -> None:
         line, left = self._lines[each.kind], max(each.left_ms / self._step_ms, 0.0)
         places = [limit for limit, _ in line.limits]
         places += [self._pools[each.pool]] if each.pool >= 0 else []
@@ -433,10 +448,10 @@ class _Simulation:
         ended = self._end_attempts(line, each.part, each.jobs, 0.0, left, 0)
         if each.part >= 0 and ended:
             ran = each.ran_ms / self._step_ms
-            if (group := (each.part, each.kind, int(ran))) not in self._at_work:
-                known = self._at_work[group] = line.at_work(ran, left)
+            if (group := (each.part, each.kind, int(ran))) not in self._running:
+                known = self._running[group] = line.running_distribution(ran, left)
                 self._begun.setdefault(each.part, []).append(known)
-            self._at_work[group].jobs += ended
+            self._running[group].jobs += ended
         self._end(each.part, ended, left, 0)
 
     # -- a step ----------------------------------------------------------------------------------
@@ -614,9 +629,9 @@ class _Simulation:
         """
         if part < 0:
             return
-        self._left[part] -= jobs
+        self._unstarted[part] -= jobs
         self._last[part] = max(self._last[part], at)
-        if self._left[part] or self._after[part]:
+        if self._unstarted[part] or self._after[part]:
             return
         if begun := self._begun.pop(part, None):
             self._later[part] = math.hypot(self._later[part], p90_delay(begun))
@@ -654,7 +669,7 @@ class _Simulation:
             self._need(number, kind, jobs, due)
             if due < self._steps:
                 self._coming[max(int(due), step)].append((due, kind, jobs, number, 0.0))
-        if not self._left[number]:
+        if not self._unstarted[number]:
             self._end(number, 0, due + part.lasts_ms / self._step_ms, step)
 
 

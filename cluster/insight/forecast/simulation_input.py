@@ -114,7 +114,7 @@ class _Reader:
         self._left_out: set[int] = set()
         # keyed by (spec, constraints, part, time bucket)
         self._waiting: Counter[tuple[int, Apart, int, int]] = Counter()
-        self._again: Counter[tuple[int, int]] = Counter()  # the retries among them
+        self._retries: Counter[tuple[int, int]] = Counter()  # the retries among them
         self._running: list[tuple[Job, Apart]] = []
         # known future jobs, by step
         self._known: defaultdict[Lane, Counter[int]] = defaultdict(Counter)
@@ -149,7 +149,7 @@ class _Reader:
             {*parts.edges(), *self._locks_by_job, *(job_id + 1 for job_id in self._locks_by_job)}
         )
         for span in all_spans(self._state):
-            if id(span.kind) not in self._left_out:
+            if id(span.spec_row) not in self._left_out:
                 inside = edges[bisect_right(edges, span.id) : bisect_left(edges, span.end)]
                 for start, end in pairwise([span.id, *inside, span.end]):
                     self._read_span(part_of(span, start, end))
@@ -182,12 +182,12 @@ class _Reader:
             jobs = plain
         running, bucket_ms = lifecycle.RUNNING, self._bucket_ms
         self._running += [(job, PLAIN) for job in jobs if job.state == running]
-        self._specs.update({id(job.kind): job.kind for job in jobs})
+        self._specs.update({id(job.spec_row): job.spec_row for job in jobs})
         now_ms = self._now_ms
         counts = Counter(
             [
                 (
-                    id(job.kind),
+                    id(job.spec_row),
                     (job.run_at_ms - now_ms) // bucket_ms
                     or job.run_at_ms > now_ms,  # as in `_wait`
                     job.attempt > 0,
@@ -199,12 +199,12 @@ class _Reader:
         for (spec_id, bucket, is_again), count in counts.items():
             if spec_id not in self._left_out:
                 self._waiting[spec_id, PLAIN, -1, int(bucket)] += count
-                self._again[spec_id, int(bucket)] += count * is_again
+                self._retries[spec_id, int(bucket)] += count * is_again
 
     def _read_job(self, job: Job) -> None:
         if job.id in self._awaiting.waiting:
             return
-        spec, apart = job.kind, self._constraints_of(job.id, self._keyed.get(job.id))
+        spec, apart = job.spec_row, self._constraints_of(job.id, self._keyed.get(job.id))
         if job.state == lifecycle.RUNNING:
             self._running.append((job, apart))
         elif id(spec) not in self._left_out:
@@ -219,7 +219,7 @@ class _Reader:
         for row, jobs in by_keys.items():
             if jobs:
                 self._wait(
-                    span.kind, self._constraints_of(span.id, row), span.id, span.run_at_ms, jobs
+                    span.spec_row, self._constraints_of(span.id, row), span.id, span.run_at_ms, jobs
                 )
 
     def _wait(self, spec: SpecRow, apart: Apart, job_id: int, due_ms: int, jobs: int) -> None:
@@ -252,7 +252,7 @@ class _Reader:
             spec = self._specs[spec_id]
             kind = self.kinds.of(*spec.lane, spec.spec.priority, apart)
             due_ms = bucket * self._bucket_ms
-            new = jobs - (self._again[spec_id, bucket] if apart == PLAIN and part < 0 else 0)
+            new = jobs - (self._retries[spec_id, bucket] if apart == PLAIN and part < 0 else 0)
             self._see_new(spec.lane, kind, new, due_ms)
             if part >= 0:
                 self.parts.all[part].jobs += jobs
@@ -265,12 +265,12 @@ class _Reader:
                 self.due[spec.lane[0]] += jobs
         busy, found = Counter[int](), list[Running]()
         for job, apart in self._running:
-            if id(job.kind) in self._left_out:
+            if id(job.spec_row) in self._left_out:
                 continue
-            kind = self.kinds.of(*job.kind.lane, job.kind.spec.priority, apart)
+            kind = self.kinds.of(*job.spec_row.lane, job.spec_row.spec.priority, apart)
             is_first = job.attempt <= self._state.first_attempt(job.id)
             came_ms = job.run_at_ms if is_first else job.created_ms
-            self._see_new(job.kind.lane, kind, 1, came_ms - self._now_ms)
+            self._see_new(job.spec_row.lane, kind, 1, came_ms - self._now_ms)
             pool = self._force.of_worker.get(job.worker_id, -1)
             if pool >= 0 and busy[pool] >= self._force.pools[pool].slots:
                 # The scenario has fewer workers, so this job starts again.
@@ -299,7 +299,7 @@ class _Reader:
         longer = [each for each in runs_ms if each > ran_ms]
         # A job that has outlasted all known run times is assumed to end soon.
         left_ms = longer[job.id % len(longer)] - ran_ms if longer else self._bucket_ms
-        left_ms = min(left_ms, job.kind.spec.timeout_ms)
+        left_ms = min(left_ms, job.spec_row.spec.timeout_ms)
         return Running(kind, pool, left_ms, 1, self._part(job), max(ran_ms, 0.0))
 
     # -- what will come --------------------------------------------------------------------------

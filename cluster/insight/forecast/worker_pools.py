@@ -14,7 +14,7 @@ from cluster.history.worker_counts import Queues, WorkerCount
 from cluster.insight.forecast.model import Pool
 from cluster.insight.scaling.recommendation_service import names_of
 from cluster.insight.scaling.worker_pools import LabelledPools
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants, meets_requirements, offered_amount
@@ -39,7 +39,7 @@ class Viewer(NamedTuple):
     """The caller's visibility. A pool is visible if `sees` includes all its queues (None means
     all). Names are shown without the tenant's `prefix`."""
 
-    sees: SomeQueues | None = None
+    sees: QueueSet | None = None
     prefix: str = ""
 
 

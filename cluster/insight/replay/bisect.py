@@ -90,7 +90,11 @@ def _specs(state: State, job_id: int, end: int) -> Iterator[tuple[JobSpec, int, 
         entry, count = jobs.find(job_id), 1
         if entry is not None:
             count = min(entry.end, end) - job_id
-            yield entry.kind.spec, count, entry.extra.schedule_id if entry.extra is not None else ""
+            yield (
+                entry.spec_row.spec,
+                count,
+                entry.extra.schedule_id if entry.extra is not None else "",
+            )
         job_id += count
 
 

@@ -251,7 +251,7 @@ def _due(state: State, queue: str) -> Iterator[tuple[int, int]]:
     """Yields (job id, due time) for each ready entry in a queue."""
     jobs, row = state.tables.jobs, state.tables.queues.get(queue)
     for each in [*jobs.entries()]:
-        if each.state == lifecycle.READY and each.kind.queue is row:
+        if each.state == lifecycle.READY and each.spec_row.queue is row:
             yield next(each.ids()), each.run_at_ms
 
 
@@ -270,7 +270,7 @@ class DeadLetterCondition:
         if mark == self._mark or (not self._holds and state.totals.failed < self._not_before):
             return self._holds
         dead = state.tables.dead.values()
-        count = sum(letter.job.kind.spec.name == self.about.name for letter in dead)
+        count = sum(letter.job.spec_row.spec.name == self.about.name for letter in dead)
         self._mark, self._holds = mark, count > self._limit
         self._not_before = state.totals.failed + self._limit - count + 1
         return self._holds

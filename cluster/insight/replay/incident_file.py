@@ -129,7 +129,7 @@ class _Copy:
         self._source = state
         self._masks = masks
         self._log = KeptLog(folder)
-        self._some: list[tuple[int, int, bytes]] = []
+        self._buffered: list[tuple[int, int, bytes]] = []
         self._shadow: MaskedState | None = None
         self._batch: Batch | None = None
         self.begun = False
@@ -155,17 +155,17 @@ class _Copy:
         if self._shadow is not None:
             state = self._shadow.state
             apply(state, self._batch)
-        self._some.append((index, state.digest, encode_batch(self._batch)))
+        self._buffered.append((index, state.digest, encode_batch(self._batch)))
         self.entries += 1
-        if len(self._some) >= ENTRIES_AT_ONCE:
+        if len(self._buffered) >= ENTRIES_AT_ONCE:
             self._flush()
 
     def _flush(self) -> None:
-        self._log.append(self._some)
-        self._some = []
+        self._log.append(self._buffered)
+        self._buffered = []
 
     def close(self) -> None:
-        if self._some:
+        if self._buffered:
             self._flush()
         self._log.close()
 
@@ -354,10 +354,10 @@ def _waits_ms(state: State) -> Counter[str]:
     jobs, found = state.tables.jobs, Counter[str]()
     for each in jobs.entries():
         if each.state == lifecycle.READY:
-            queue = each.kind.spec.queue
+            queue = each.spec_row.spec.queue
             found[queue] = max(found[queue], state.now_ms - each.run_at_ms)
     return found
 
 
 def _dead(state: State) -> Counter[str]:
-    return Counter(letter.job.kind.spec.name for letter in state.tables.dead.values())
+    return Counter(letter.job.spec_row.spec.name for letter in state.tables.dead.values())

@@ -227,7 +227,7 @@ def _holders(state: State, thing: NamedResource) -> Iterator[NamedResource]:
     jobs = state.tables.jobs
     for job_id, row in islice(state.tables.job_keys.jobs.items(), KEYED_SCANNED_MAX):
         job = jobs.find(job_id)
-        if job is not None and thing.has(job.kind.spec):
+        if job is not None and thing.has(job.spec_row.spec):
             for key in row.keys.keys:
                 yield from (
                     NamedResource("key", key.name),
@@ -313,7 +313,7 @@ def _restored(state: State, command: Undo) -> Iterator[NamedResource]:
         specs = [schedule.spec]
     else:
         letters = islice(page.before_image().jobs(), JOBS_SCANNED_MAX)
-        specs = [letter.job.kind.spec for letter in letters]
+        specs = [letter.job.spec_row.spec for letter in letters]
     for spec in specs:
         yield NamedResource("queue", spec.queue)
         yield NamedResource("task", spec.name)

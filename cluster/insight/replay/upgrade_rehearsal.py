@@ -92,13 +92,13 @@ class _DigestComparison:
     """Compares the cluster's digests with the replayed ones, in log order."""
 
     def __init__(self, marks: Iterable[DigestMark], result: RehearsalResult) -> None:
-        self._left = sorted(marks, key=lambda mark: -mark.index)
+        self._remaining_marks = sorted(marks, key=lambda mark: -mark.index)
         self._result = result
 
     def pass_by(self, index: float, digest: int) -> None:
         """Compares `digest` with all remaining marks before entry `index`."""
-        while self._left and self._left[-1].index < index:
-            self.compare(self._left.pop(), digest)
+        while self._remaining_marks and self._remaining_marks[-1].index < index:
+            self.compare(self._remaining_marks.pop(), digest)
 
     def compare(self, mark: DigestMark, digest: int) -> None:
         result = self._result
@@ -131,7 +131,7 @@ def rehearse(record: RecordedLog, reported: Iterable[DigestMark]) -> RehearsalRe
     reached = start.index
     for step in replay(record._replace(is_strict=False), start, state, observe):
         reached = step.index
-        if comparison.found or bugs or (result.differs and not comparison.is_left):
+        if comparison.found or bugs or (result.differs and not comparison.has_remaining):
             break
         if result.differs:  # continue to the next snapshot
             continue
@@ -164,7 +164,7 @@ class _SnapshotComparison:
         self.found: list[Difference] = []
 
     @property
-    def is_left(self) -> bool:
+    def has_remaining(self) -> bool:
         return bool(self._later)
 
     def pass_by(self, index: float, state: State) -> None:
@@ -390,17 +390,17 @@ def _row(state: State, kind: str, name: str) -> Any:
 
 def _job(job: Job) -> dict[str, Any]:
     return {
-        **_comparable_fields(job.kind.spec),
+        **_comparable_fields(job.spec_row.spec),
         **_comparable_fields(job),
         **_comparable_fields(job.extra),
     }
 
 
 def _comparable_fields(row: Struct | None) -> dict[str, Any]:
-    """Returns a row's fields, with timers as due times and without `kind` and `extra`."""
+    """Returns a row's fields, with timers as due times and without `spec_row` and `extra`."""
     if row is None:
         return {}
-    fields = ((name, getattr(row, name)) for name in row.__struct_fields__ if name != "kind")
+    fields = ((name, getattr(row, name)) for name in row.__struct_fields__ if name != "spec_row")
     return {
         name: each.due_ms if isinstance(each, Timer) else each
         for name, each in fields

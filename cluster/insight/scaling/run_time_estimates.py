@@ -71,7 +71,7 @@ class RunTimes:
         if not effects.jobs_finished:
             return
         finished = effects.jobs_finished.like_last()
-        begun_ms, lane = finished.job.started_ms, finished.job.kind.lane
+        begun_ms, lane = finished.job.started_ms, finished.job.spec_row.lane
         if begun_ms and len(self._recent) < RECENT_MAX:
             took_s = max(finished.finished_ms - begun_ms, 1) / 1000
             self._add(lane, self._of_lane.get(lane), took_s, finished.finished_ms)

@@ -37,7 +37,7 @@ class SlotDemand:
         self.pool = pool
         self.lead_ms = lead_ms
         self.slots = 0.0  # for jobs that are waiting or due soon
-        self.kept = 0.0  # slots that running jobs keep
+        self.occupied = 0.0  # slots that running jobs keep
         self.waiting = self.due = self.work_s = 0.0
         self.expected_slots = 0.0  # for the jobs that usually arrive at this time
         self.held = Counter[str]()  # jobs, by the gate that holds them
@@ -46,7 +46,7 @@ class SlotDemand:
     def wanted_slots(self) -> int:
         """The expected jobs include those that have already arrived, so the prediction is a floor
         and is not added."""
-        asked = self.kept + self.slots
+        asked = self.occupied + self.slots
         return max(
             self.pool.busy,
             math.ceil(round(asked, 2)),
@@ -60,7 +60,7 @@ class SlotDemand:
         return math.ceil(round(self.wanted_slots / self.pool.slots_each(slots), 2))
 
 
-def kept_part(run_s: float, target_s: float) -> float:
+def occupied_fraction(run_s: float, target_s: float) -> float:
     """Returns the average share of the target wait for which a running job keeps its slot."""
     return run_s / 2 / target_s if run_s <= target_s else 1 - target_s / 2 / run_s
 
@@ -105,7 +105,7 @@ def needs(
             need.waiting += group.jobs
         if gate:
             need.held[gate] += round(group.jobs * (1 - let / asked))
-    _share(found, shared)
+    _shift_demand(found, shared)
     return {pool.key: need for pool, need in found.items()}
 
 
@@ -141,12 +141,12 @@ def expect(
         need.expected_slots = max(need.expected_slots, much)
 
 
-def _share(found: dict[Pool, SlotDemand], shared: Mapping[tuple[Pool, Pool], float]) -> None:
+def _shift_demand(found: dict[Pool, SlotDemand], shared: Mapping[tuple[Pool, Pool], float]) -> None:
     """Moves demand to other pools whose busy slots will soon be free, to avoid scaling up
     needlessly."""
     for (pool, other), slots in shared.items():
         need, helper = found[pool], found[other]
-        free = helper.pool.busy - helper.kept - helper.slots
+        free = helper.pool.busy - helper.occupied - helper.slots
         moved = min(slots, need.slots, free)
         if moved > 0:
             need.slots -= moved
@@ -160,7 +160,8 @@ def _keep(
     times: RunTimes,
     target_s: float,
 ) -> Steps[dict[str, float]]:
-    """Sets each pool's `kept` slots from the mix of running tasks. Returns `kept_part` by task."""
+    """Sets each pool's `occupied` slots from the mix of running tasks. Returns `occupied_fraction`
+    by task."""
     held: dict[str, float] = {}
     running, kept = Counter[Pool](), dict[Pool, float]()
     for count, row in enumerate(list(state.tables.task_names.values()), 1):
@@ -168,12 +169,12 @@ def _keep(
             yield
         if not row.running:
             continue
-        part = held[row.name] = kept_part(times.of_task(row.name), target_s)
+        part = held[row.name] = occupied_fraction(times.of_task(row.name), target_s)
         for pool in {*pools.of_task(row.name)}:
             running[pool] += row.running
             kept[pool] = kept.get(pool, 0.0) + row.running * part
     for pool, jobs in running.items():
-        found[pool].kept = pool.busy * kept[pool] / jobs
+        found[pool].occupied = pool.busy * kept[pool] / jobs
     return held
 
 

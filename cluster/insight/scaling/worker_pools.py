@@ -173,7 +173,7 @@ def build_pools(state: State, asked: Set[str], now_ms: int) -> Steps[WorkerPools
         found._queues.update(row.spec.queues)
         oldest = jobs.row(next(iter(row.running))) if row.running else None
         if oldest is not None:
-            name, ran_s = oldest.kind.spec.name, (now_ms - oldest.started_ms) / 1000
+            name, ran_s = oldest.spec_row.spec.name, (now_ms - oldest.started_ms) / 1000
             found.running_s[name] = max(found.running_s.get(name, 0.0), ran_s)
     for spec in past:
         yield
@@ -224,14 +224,14 @@ class SameCode:
             return
         first_with = self._of_task[queues]
         for task in [name for name in tasks if name not in BUILT_IN_TASKS] or [""]:
-            one, other = map(self._stands_for, (number, first_with.setdefault(task, number)))
+            one, other = map(self._representative, (number, first_with.setdefault(task, number)))
             self._into[max(one, other)] = min(one, other)
 
     def pool(self, key: PoolKey) -> PoolKey:
         """Returns the representative key of the joined pool."""
-        return self._keys[self._stands_for(self._numbers[key])]
+        return self._keys[self._representative(self._numbers[key])]
 
-    def _stands_for(self, number: int) -> int:
+    def _representative(self, number: int) -> int:
         while (into := self._into[number]) != number:
             number = into
         return number

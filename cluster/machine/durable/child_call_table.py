@@ -87,7 +87,7 @@ class Callers(Rows[int, Caller]):
         called = row.calls[job_id]
         row.calls[job_id] = replace(called, wait=replace(called.wait, awaited_job=0))
 
-    def let_go(self, job_id: int) -> None:
+    def forget_calls(self, job_id: int) -> None:
         """Forgets the calls of this function, except those that are still to be undone."""
         row = self._rows.get(job_id)
         if row is None or not any(each.is_abandoned for each in row.calls.values()):

@@ -40,7 +40,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.commands import LinkedGroup, SubmitLinked
 from cluster.machine.jobs.links.compensation_queue_choice import with_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import (
-    create_behind,
+    create_after,
     create_callbacks,
     submit_linked,
 )
@@ -85,11 +85,11 @@ def call(state: State, job: Job, row: Function, move: Call, effects: Effects) ->
         return Rejected.JOB_OVER
     functions(state).open(row, wait)
     is_own = called >= first
-    undo = move.undo and with_queue(state, move.undo, tables.jobs[called].kind.spec.queue)
+    undo = move.undo and with_queue(state, move.undo, tables.jobs[called].spec_row.spec.queue)
     tables.callers.add(job.id, called, Called(wait, is_own, undo))
     if not is_own:
         _adopt(state, job.id, called, effects)
-        raise_priority(state, [called], job.kind.spec.priority, effects)
+        raise_priority(state, [called], job.spec_row.spec.priority, effects)
     return 0
 
 
@@ -111,8 +111,8 @@ def _make_owner(row: Caller, job_id: int) -> None:
 def _create(state: State, job: Job, move: Call, effects: Effects) -> int | Rejected:
     """Submit the called job, at least as urgent as its caller, and return its id."""
     group: LinkedGroup = move.groups[0]
-    if group.spec.priority > job.kind.spec.priority:
-        group = replace(group, spec=replace(group.spec, priority=job.kind.spec.priority))
+    if group.spec.priority > job.spec_row.spec.priority:
+        group = replace(group, spec=replace(group.spec, priority=job.spec_row.spec.priority))
     first = state.next_job_id
     result = at_once(in_steps(submit_linked(state, SubmitLinked([group]), effects)))
     state.new_jobs, state.submitted = NO_JOBS, None
@@ -213,7 +213,7 @@ def forget_call(state: State, watcher: Watcher, job_id: int, payload: bytes) -> 
 
 
 @on_revival(CALLERS)
-def wait_again(state: State, watcher: Watcher, job_id: int) -> None:
+def reopen_waits(state: State, watcher: Watcher, job_id: int) -> None:
     """Reopen a retried caller's waits for its unfinished calls. A failed call may have been retried
     too, and must not be made a second time."""
     row = functions(state).find(job_id)
@@ -299,12 +299,12 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
     done = [each for each in reversed(row.calls.values()) if each.outcome]
     if finished.job.state == lifecycle.COMPLETED or not done:
         if not (has_failed and row.calls):
-            callers.let_go(row.job_id)
+            callers.forget_calls(row.job_id)
         return
     if callers.stopping_of(row.job_id):  # The undos start when the last abandoned call has ended.
         for job_id in [i for i, each in row.calls.items() if each.outcome]:
             callers.abandon(row, job_id)
-        callers.let_go(row.job_id)
+        callers.forget_calls(row.job_id)
         return
     callers.drop(row.job_id)
     first = state.next_job_id
@@ -322,7 +322,7 @@ def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[i
     for count, called in enumerate(done, 1):
         assert called.undo is not None
         if before:
-            before = create_behind(state, before, called.undo, called.outcome, effects)
+            before = create_after(state, before, called.undo, called.outcome, effects)
         else:
             before = create_callbacks(state, called.undo, [called.outcome], effects)[0]
         if count % AT_ONCE == 0:

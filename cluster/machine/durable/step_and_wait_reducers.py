@@ -47,7 +47,7 @@ from cluster.machine.durable.wakeups import end_wait, functions, next_event, tak
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
-from cluster.machine.jobs.ending.cancel_while_running import has_stopped
+from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for, suspend_attempt
 from cluster.machine.mailboxes import delivery
 from cluster.machine.mailboxes.table import MAILBOX
@@ -97,7 +97,7 @@ def renew(state: State, job: Job, row: Function, payload: bytes, effects: Effect
     function fails later."""
     table = functions(state)
     at_once(cancel_calls(state, job.id, "began again without it", effects))
-    state.tables.callers.let_go(job.id)
+    state.tables.callers.forget_calls(job.id)
     table.by_job[job.id] = row
     table.close_all(job.id)
     table.put_records(row, _take_unclaimed(row, job.attempt))
@@ -113,7 +113,7 @@ def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
     state.next_job_id += 1
     questions(state).put(
         replace(
-            question, id=number, job_id=job.id, wait=wait.number, queue=job.kind.spec.queue,
+            question, id=number, job_id=job.id, wait=wait.number, queue=job.spec_row.spec.queue,
             asked_ms=state.now_ms, due_ms=wait.due_ms, notifications=0, message=0,
             notify_ms=max(state.now_ms, 1) if question.to else 0,
         )
@@ -245,7 +245,7 @@ def _apply_control_move(
     if isinstance(move, Renew):
         if (reason := cancelled_for(state, job)) is not None:  # Renewing would lose it.
             cancel_one(state, job, reason, effects)
-            has_stopped(state, job.id, job.attempt, 0)
+            record_stopped(state, job.id, job.attempt, 0)
             return 0
         renew(state, job, row, move.payload, effects)
         return 0

@@ -46,7 +46,7 @@ EVENT_BYTES_MAX = 64 << 20  # all kept events together
 
 def tenant_of(job: Job) -> str:
     """Return the tenant whose storage share the records of this job use."""
-    return prefix_owner(job.kind.spec.queue)
+    return prefix_owner(job.spec_row.spec.queue)
 
 
 class Functions:

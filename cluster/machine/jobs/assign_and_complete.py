@@ -15,13 +15,13 @@ from cluster.machine.command_results import NONE_REFUSED, PerJob, Rejected, Resu
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
-from cluster.machine.jobs.ending.cancel_while_running import has_stopped
-from cluster.machine.jobs.ending.side_data_for_history import finder, take_notes
+from cluster.machine.jobs.ending.cancel_while_running import record_stopped
+from cluster.machine.jobs.ending.side_data_for_history import needs_lookup, take_notes
 from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.running_jobs import Completed
-from cluster.machine.jobs.storage.starting import start_all
+from cluster.machine.jobs.storage.starting import start_attempts
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -36,35 +36,35 @@ COMPLETE = lifecycle.transitions("complete")
 def assign_in_steps(state: State, command: AssignJobs, effects: Effects) -> Result | Steps[Result]:
     """Assign jobs, and yield to the event loop whenever the batch has assigned many."""
     assigned, before = effects.jobs_assigned, len(effects.jobs_assigned)
-    answer = assign_jobs(state, command, effects)
+    result = assign_jobs(state, command, effects)
     at_once = LOCKED_AT_ONCE if state.tables.lock_queues.by_job else AT_ONCE
-    return answer if len(assigned) // at_once == before // at_once else _with_pause(answer)
+    return result if len(assigned) // at_once == before // at_once else _with_pause(result)
 
 
-def _with_pause(answer: Result) -> Steps[Result]:
+def _with_pause(result: Result) -> Steps[Result]:
     yield
-    return answer
+    return result
 
 
 def assign_jobs(state: State, command: AssignJobs, effects: Effects) -> Result:
     worker, ids = state.tables.workers.get(command.worker_id), command.job_ids
     if worker is None or worker.draining:
         return Rejected.UNKNOWN_WORKER
-    refused = start_all(state, ids, [command.worker_id] * len(ids), effects)
+    refused = start_attempts(state, ids, [command.worker_id] * len(ids), effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
 @reduces(AssignMany)
 def assign_many(state: State, command: AssignMany, effects: Effects) -> Result:
     workers, ids = state.tables.workers, command.job_ids
-    holders = _by_job(command.worker_ids, command.counts)
-    away = [i for i in command.worker_ids if (row := workers.get(i)) is None or row.draining]
+    worker_ids = _by_job(command.worker_ids, command.counts)
+    unavailable = [i for i in command.worker_ids if (row := workers.get(i)) is None or row.draining]
     left_over: list[int] = []
-    if away:
-        takes = [holder not in away for holder in holders]
+    if unavailable:
+        takes = [worker not in unavailable for worker in worker_ids]
         left_over = [job_id for job_id, is_taken in zip(ids, takes, strict=True) if not is_taken]
-        ids, holders = list(compress(ids, takes)), list(compress(holders, takes))
-    refused = start_all(state, ids, holders, effects)
+        ids, worker_ids = list(compress(ids, takes)), list(compress(worker_ids, takes))
+    refused = start_attempts(state, ids, worker_ids, effects)
     return Settled(left_over + refused) if left_over or refused else NONE_REFUSED
 
 
@@ -76,18 +76,18 @@ def _by_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list[int]:
 @reduces(CompleteJobs)
 def complete_jobs(state: State, command: CompleteJobs, effects: Effects) -> Result | Steps[Result]:
     """Complete the jobs whose success one worker has reported."""
-    holders = [command.worker_id] * len(command.job_ids)
-    if len(holders) > AT_ONCE:
-        return _complete_in_steps(state, command, holders, effects)
-    return _completed(command, _record_completions(state, command, holders, effects))
+    worker_ids = [command.worker_id] * len(command.job_ids)
+    if len(worker_ids) > AT_ONCE:
+        return _complete_in_steps(state, command, worker_ids, effects)
+    return _completion_result(command, _complete_and_clean_up(state, command, worker_ids, effects))
 
 
-def _record_completions(
-    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+def _complete_and_clean_up(
+    state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
 ) -> list[int]:
     """Complete jobs, clean up their side tables, and update the counters once per run of similar
     jobs. Returns the refused indexes."""
-    jobs, ids, runs, refused = _complete(state, command, holders, effects)
+    jobs, ids, counts, refused = _remove_completed(state, command, worker_ids, effects)
     tables = state.tables
     # These tables belong to optional features. An ordinary job is in none of them.
     if has_any(tables.job_notes.by_job, ids):
@@ -102,54 +102,54 @@ def _record_completions(
             circuit_breakers.succeed(state, job)
     if has_any(tables.job_keys.jobs, ids):
         tables.job_keys.complete(jobs)
-    for kind, timer, count in runs:
+    for spec_row, timer, count in counts:
         if timer is not None:
             state.timers.drop(timer, count)
-        kind.queue.running -= count
-        kind.task.running -= count
+        spec_row.queue.running -= count
+        spec_row.task.running -= count
         if tables.tenants_running:
-            tables.count_tenant(kind, -count)
-        kind.jobs -= count
+            tables.count_tenant(spec_row, -count)
+        spec_row.jobs -= count
         state.totals.completed += count
-        if not kind.jobs:
-            tables.forget_spec(kind)
+        if not spec_row.jobs:
+            tables.forget_spec(spec_row)
     return refused
 
 
-@bulk_fast_paths.complete.before
-def _complete(
-    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+@bulk_fast_paths.complete.with_fallback
+def _remove_completed(
+    state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
 ) -> Completed:
     """Remove each job whose report matches its current attempt and worker, and add a `Finished` to
     the effects. The worker id 0 matches any worker."""
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
-    live, workers = tables.jobs, tables.workers
-    outputs, logs, needs_of = command.outputs, command.logs, finder(tables)
+    job_table, workers = tables.jobs, tables.workers
+    outputs, logs, needs_of = command.outputs, command.logs, needs_lookup(tables)
     finished = effects.jobs_finished
     refused: list[int] = []
     done: list[Job] = []
-    holder_id, holder = -1, None
-    found = live.row_of_each(command.job_ids)
-    for place, (job_id, attempt, by, job) in enumerate(
-        zip(command.job_ids, command.attempts, holders, found, strict=True)
+    worker_id, worker = -1, None
+    rows = job_table.row_of_each(command.job_ids)
+    for index, (job_id, attempt, reporter_id, job) in enumerate(
+        zip(command.job_ids, command.attempts, worker_ids, rows, strict=True)
     ):
         if (
             job is None
             or job.attempt != attempt
             or job.state not in COMPLETE
-            or (by and job.worker_id != by)
+            or (reporter_id and job.worker_id != reporter_id)
         ):
-            refused.append(place)
+            refused.append(index)
             if tables.stopping.by_job:
-                has_stopped(state, job_id, attempt, by)
+                record_stopped(state, job_id, attempt, reporter_id)
             continue
         # State.leave_worker and State.finish are inlined here, because this loop is the hot path.
         job.state = lifecycle.COMPLETED
-        if job.worker_id != holder_id:  # neighbours mostly ran on the same worker
-            holder_id = job.worker_id
-            holder = workers.get(holder_id)
-        if holder is not None:
-            holder.running.pop(job_id, None)
+        if job.worker_id != worker_id:  # neighbours mostly ran on the same worker
+            worker_id = job.worker_id
+            worker = workers.get(worker_id)
+        if worker is not None:
+            worker.running.pop(job_id, None)
         extra = job.extra
         if extra is not None:
             timers.release_extra(extra)
@@ -157,44 +157,44 @@ def _complete(
                 release_unique(state, extra, job_id, has_completed=True)
             if extra.schedule_id:
                 state.runs_ended.append(job)
-        live.remove(job_id)
+        job_table.remove(job_id)
         done.append(job)
-        output = outputs[place] if outputs is not None else None
-        log = (logs[place] or "") if logs is not None else ""
+        output = outputs[index] if outputs is not None else None
+        log = (logs[index] or "") if logs is not None else ""
         needs = needs_of(job_id) if needs_of is not None else None
         finished.append(Finished(job, now_ms, output, "", "", log, needs))
-    shared = groupby([(job.kind, job.timer) for job in done])
-    runs = [(kind, timer, len(list(run))) for (kind, timer), run in shared]
+    shared = groupby([(job.spec_row, job.timer) for job in done])
+    counts = [(spec_row, timer, len(list(run))) for (spec_row, timer), run in shared]
     if workers.rates or tables.spending:
         per_job_cost_totals.complete(tables, finished, len(done))
-    return done, {job.id for job in done}, runs, refused
+    return done, {job.id for job in done}, counts, refused
 
 
 @reduces(CompleteMany)
 def complete_many(state: State, command: CompleteMany, effects: Effects) -> Result | Steps[Result]:
-    holders = _by_job(command.worker_ids, command.counts)
-    if len(holders) > AT_ONCE:
-        return _complete_in_steps(state, command, holders, effects)
-    return _completed(command, _record_completions(state, command, holders, effects))
+    worker_ids = _by_job(command.worker_ids, command.counts)
+    if len(worker_ids) > AT_ONCE:
+        return _complete_in_steps(state, command, worker_ids, effects)
+    return _completion_result(command, _complete_and_clean_up(state, command, worker_ids, effects))
 
 
-def _completed(command: CompleteJobs | CompleteMany, refused: list[int]) -> Result:
+def _completion_result(command: CompleteJobs | CompleteMany, refused: list[int]) -> Result:
     """Build the result of a completion. `refused` holds indexes into the command's lists."""
     if not refused:
         return NONE_REFUSED
     if isinstance(command, CompleteJobs):
-        return Settled([command.job_ids[place] for place in refused])
+        return Settled([command.job_ids[index] for index in refused])
     codes = [0] * len(command.job_ids)
-    for place in refused:
-        codes[place] = Rejected.STALE_ATTEMPT
+    for index in refused:
+        codes[index] = Rejected.STALE_ATTEMPT
     return PerJob(codes)
 
 
 def _complete_in_steps(
-    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+    state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
 ) -> Steps[Result]:
     refused: list[int] = []
-    for start in range(0, len(holders), AT_ONCE):
+    for start in range(0, len(worker_ids), AT_ONCE):
         if start:
             yield
         some = slice(start, start + AT_ONCE)
@@ -202,5 +202,7 @@ def _complete_in_steps(
             0, command.job_ids[some], command.attempts[some],
             command.outputs and command.outputs[some], command.logs and command.logs[some],
         )  # fmt: skip
-        refused += [start + at for at in _record_completions(state, part, holders[some], effects)]
-    return _completed(command, refused)
+        refused += [
+            start + at for at in _complete_and_clean_up(state, part, worker_ids[some], effects)
+        ]
+    return _completion_result(command, refused)

@@ -130,14 +130,16 @@ class _Admission:
         # Fast path: key limits restrict only concurrency, so comparing counters suffices.
         self._is_counted = not tables.breakers.open and not tables.limits.odd_keys
 
-    def __call__(self, kind: SpecRow, ids: Sequence[int], holders: Sequence[int]) -> Sequence[int]:
+    def __call__(
+        self, spec_row: SpecRow, ids: Sequence[int], holders: Sequence[int]
+    ) -> Sequence[int]:
         tables, now_ns = self._tables, self._now_ns
         controls = tables.controls
         if self._has_pauses and (
-            controls.holds(kind.lane) or (self._can_stop_all and controls.stops(kind.lane))
+            controls.holds(spec_row.lane) or (self._can_stop_all and controls.stops(spec_row.lane))
         ):
             return ()
-        asked = demands(tables, kind.lane) if self._is_limited else []
+        asked = demands(tables, spec_row.lane) if self._is_limited else []
         if asked and self._is_resuming(ids):
             asked = [demand.unrated() for demand in asked]
         begin, most = ids, len(ids)

@@ -135,7 +135,7 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
         ):
             refused.append(job_id)
             continue
-        owner = prefix_owner(job.kind.spec.queue) if state.level >= ISOLATION else ""
+        owner = prefix_owner(job.spec_row.spec.queue) if state.level >= ISOLATION else ""
         if not table.put(state, Checkpoint(job_id, saved, attempt, owner)):
             refused.append(job_id)
     return Settled(refused) if refused else NONE_REFUSED

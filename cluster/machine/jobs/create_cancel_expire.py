@@ -32,29 +32,29 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
         return ids
     if isinstance(group, MixedGroup) and group.priorities:
         return _create_mixed(state, group, ids, effects)
-    kind = tables.intern(group.spec)
+    spec_row = tables.intern_spec(group.spec)
     state.next_job_id = first + count
     state.totals.submitted += count
-    kind.jobs += count
+    spec_row.jobs += count
     is_due = group.run_at_ms <= now_ms
-    waiting = lifecycle.READY if is_due else lifecycle.SCHEDULED
-    tables.count_kind(kind, waiting, count)
+    job_state = lifecycle.READY if is_due else lifecycle.SCHEDULED
+    tables.count_by_spec(spec_row, job_state, count)
     due_ms = now_ms if is_due else group.run_at_ms
-    made: list[JobEntry] = []
+    entries: list[JobEntry] = []
     if count == 1:
-        row = Job(first, kind, group.payloads[0], waiting, now_ms, due_ms)
+        row = Job(first, spec_row, group.payloads[0], job_state, now_ms, due_ms)
         tables.jobs.add(row)
-        made.append(row)
+        entries.append(row)
     else:
-        made = operations.create(
-            state, Job(first, kind, b"", waiting, now_ms, due_ms), group.payloads, effects
+        entries = operations.create(
+            state, Job(first, spec_row, b"", job_state, now_ms, due_ms), group.payloads, effects
         )
     if is_due:
-        effects.jobs_ready += made
+        effects.jobs_ready += entries
     else:
-        operations.delay(state, due_ms, made)
+        operations.delay(state, due_ms, entries)
     if group.expires_at_ms or group.deadline_ms:
-        attach_time_limits(state, group.expires_at_ms, group.deadline_ms, made, ids)
+        attach_time_limits(state, group.expires_at_ms, group.deadline_ms, entries, ids)
     return ids
 
 
@@ -65,21 +65,21 @@ def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects)
     state.next_job_id = ids.stop
     state.totals.submitted += len(ids)
     is_due = group.run_at_ms <= now_ms
-    waiting = lifecycle.READY if is_due else lifecycle.SCHEDULED
+    job_state = lifecycle.READY if is_due else lifecycle.SCHEDULED
     due_ms = now_ms if is_due else group.run_at_ms
-    kinds: dict[int, SpecRow] = {}
+    spec_rows: dict[int, SpecRow] = {}
     for priority, count in sorted(Counter(group.priorities).items()):
-        kind = kinds[priority] = tables.intern(replace(group.spec, priority=priority))
-        kind.jobs += count
-        tables.count_kind(kind, waiting, count)
+        spec_row = spec_rows[priority] = tables.intern_spec(replace(group.spec, priority=priority))
+        spec_row.jobs += count
+        tables.count_by_spec(spec_row, job_state, count)
     rows = [
-        Job(job_id, kinds[priority], payload, waiting, now_ms, due_ms)
+        Job(job_id, spec_rows[priority], payload, job_state, now_ms, due_ms)
         for job_id, priority, payload in zip(ids, group.priorities, group.payloads, strict=True)
     ]
     tables.jobs.add_all(ids, rows)
     if is_due:
-        for kind in kinds.values():
-            effects.jobs_ready += [job for job in rows if job.kind is kind]
+        for spec_row in spec_rows.values():
+            effects.jobs_ready += [job for job in rows if job.spec_row is spec_row]
     else:
         operations.delay(state, due_ms, rows)
     if group.expires_at_ms or group.deadline_ms:
@@ -93,13 +93,13 @@ def create_run(
     """Create one ready run of a schedule. This inlines `create_group`, because thousands of
     schedules may be due in the same second."""
     tables, now_ms, job_id = state.tables, state.now_ms, state.next_job_id
-    kind = tables.intern(spec)
+    spec_row = tables.intern_spec(spec)
     state.next_job_id = job_id + 1
     state.totals.submitted += 1
-    kind.jobs += 1
-    kind.queue.ready += 1
+    spec_row.jobs += 1
+    spec_row.queue.ready += 1
     extra = JobExtra("", 0, schedule_id, nominal_ms)
-    job = Job(job_id, kind, payload, lifecycle.READY, now_ms, now_ms, extra=extra)
+    job = Job(job_id, spec_row, payload, lifecycle.READY, now_ms, now_ms, extra=extra)
     tables.jobs.add(job)
     tables.add_run(schedule_id, job_id)
     effects.jobs_ready.append(job)
@@ -110,13 +110,13 @@ def attach_time_limits(
     state: State,
     expires_at_ms: int,
     deadline_ms: int,
-    made: Sequence[JobEntry],
+    entries: Sequence[JobEntry],
     ids: Sequence[int],
 ) -> None:
-    """Attach expiry and deadline timers to the jobs `ids`, whose entries are `made`."""
+    """Attach expiry and deadline timers to the jobs `ids`, whose entries are `entries`."""
     expire = state.timers.add(expires_at_ms, EXPIRE, ids) if expires_at_ms else None
     deadline = state.timers.add(deadline_ms, DEADLINE, ids) if deadline_ms else None
-    for entry in made:
+    for entry in entries:
         extra = extra_of(entry)
         extra.expires_at_ms, extra.expire_timer = expires_at_ms, expire
         extra.deadline_ms, extra.deadline_timer = deadline_ms, deadline

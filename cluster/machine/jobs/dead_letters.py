@@ -23,9 +23,9 @@ from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, 
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import ask_release
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
-    can_hold_again,
-    hold_again,
+    can_reacquire,
     leave_cache,
+    reacquire,
 )
 from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
@@ -129,7 +129,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
     def _queue(self, letter: DeadJob) -> None:
         job = letter.job
-        self.by_queue.setdefault(job.kind.spec.queue, {})[job.id] = None
+        self.by_queue.setdefault(job.spec_row.spec.queue, {})[job.id] = None
         if job.extra is not None and job.extra.unique_key:
             self._by_key.setdefault(job.extra.unique_key, set()).add(job.id)
 
@@ -142,7 +142,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         letter: DeadJob | None = self.pop(job_id, None)
         if letter is not None:
             self.changes += 1
-            name = letter.job.kind.spec.queue
+            name = letter.job.spec_row.spec.queue
             queue = self.by_queue[name]
             del queue[job_id]
             if not queue:
@@ -178,7 +178,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
             assert job.id == job_id, f"dead letter {job_id}: wrong id"
             assert job.state == lifecycle.FAILED, f"job {job_id}: a dead letter in another state"
             assert job.timer is None, f"job {job_id}: dead with a timer"
-            queue = job.kind.spec.queue
+            queue = job.spec_row.spec.queue
             assert job_id in self.by_queue[queue], f"dead letter {job_id}: not in {queue}"
         assert sum(map(len, self.by_queue.values())) == len(self), "the queue index is wrong"
         assert all(self.by_queue.values()), "a queue without dead letters is kept"
@@ -193,12 +193,12 @@ def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
     """Decode dead letters from a snapshot. They get private queue rows, because they count in no
     queue."""
     queues: dict[str, QueueRow] = {}
-    kinds = [
+    spec_rows = [
         SpecRow(spec, queues.setdefault(spec.queue, QueueRow(spec.queue)), (spec.queue, spec.name))
         for spec in columns.specs
     ]
     count = len(columns.jobs.ids)
-    rows = job_rows(columns.jobs, [at(kinds, n) for n in spread(columns.jobs.specs, count)])
+    rows = job_rows(columns.jobs, [at(spec_rows, n) for n in spread(columns.jobs.specs, count)])
     for position, extra in zip(columns.jobs.extra_at, columns.jobs.extras, strict=True):
         at(rows, position).extra = job_extra(extra)
     return map(
@@ -210,12 +210,12 @@ def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
 def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
     """Encode dead letters as columns for a snapshot."""
     jobs = [letter.job for letter in letters]
-    kinds = {id(job.kind): job.kind.spec for job in jobs}  # hashing a spec is slow
+    kinds = {id(job.spec_row): job.spec_row.spec for job in jobs}  # hashing a spec is slow
     specs = {spec: n for n, spec in enumerate(dict.fromkeys(kinds.values()))}
     places = {kind: specs[spec] for kind, spec in kinds.items()}
     return DeadColumns(
         list(specs),
-        job_columns(jobs, [places[id(job.kind)] for job in jobs]),
+        job_columns(jobs, [places[id(job.spec_row)] for job in jobs]),
         [letter.finished_ms for letter in letters],
         [letter.error_type for letter in letters],
         [letter.error_message for letter in letters],
@@ -282,7 +282,7 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
     job_id, extra = dead.job.id, dead.job.extra
     if state.tables.watched and notify_dependents_of_job_end.must_stay_dead(state, job_id):
         return Rejected.UNDONE
-    if extra is not None and not can_hold_again(state, extra, job_id):
+    if extra is not None and not can_reacquire(state, extra, job_id):
         return Rejected.CONFLICT
     if state.tables.callers.stopping_of(job_id):
         return Rejected.CALLS_STOPPING
@@ -312,9 +312,9 @@ def revive(
     state.totals.revived += 1
     effects.has_replays = True
     tables.spending.pop(job.id, None)
-    kind = tables.intern(spec or changed_spec(job.kind.spec, command.changes))
-    kind.jobs += 1
-    job.kind = kind
+    spec_row = tables.intern_spec(spec or changed_spec(job.spec_row.spec, command.changes))
+    spec_row.jobs += 1
+    job.spec_row = spec_row
     if command.changes.payload is not None:
         job.payload = command.changes.payload
     forgets = command.changes.payload is not None
@@ -336,7 +336,7 @@ def revive(
             job.extra.expires_at_ms = expires_at_ms
             job.extra.expire_timer = state.timers.add(expires_at_ms, EXPIRE, [job.id])
         if job.extra.unique_key:
-            hold_again(state, job.extra.unique_key, job.id)
+            reacquire(state, job.extra.unique_key, job.id)
         if job.extra.schedule_id:
             tables.add_run(job.extra.schedule_id, job.id)
     tables.jobs.add_restored(job)
@@ -366,7 +366,7 @@ def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:
     if dead is None or job_id not in state.tables.functions.by_job:
         return False
     extra = dead.job.extra
-    if extra is not None and not can_hold_again(state, extra, job_id):
+    if extra is not None and not can_reacquire(state, extra, job_id):
         return False
     revive(state, dead, RetryJobs([job_id]), effects)
     return True
@@ -407,7 +407,7 @@ def forget_dead(state: State, job_id: int) -> DeadJob | None:
         tables.spending.pop(job_id, None)
         tables.checkpoints.drop(job_id)
         tables.functions.drop(job_id)
-        tables.callers.let_go(job_id)
+        tables.callers.forget_calls(job_id)
         retire_mailbox(state, job_id)
         tables.lock_queues.forget(job_id)
     return gone
@@ -460,16 +460,16 @@ def failures(state: State, wanted: JobFilter, before_id: int = 0) -> Iterator[li
     for ids in _id_chunks(state, wanted, before_id):
         dead, found = state.tables.dead, list[Failure]()
         for letter in filter(None, map(dead.get, ids)):
-            kind = letter.job.kind
-            known = matches.get(id(kind))
+            spec_row = letter.job.spec_row
+            known = matches.get(id(spec_row))
             if known is None:
                 if len(matches) >= KINDS_KEPT:
                     matches.clear()
-                known = matches[id(kind)] = kind, wanted.matches_spec(kind.spec)
+                known = matches[id(spec_row)] = spec_row, wanted.matches_spec(spec_row.spec)
             if known[1]:
                 found.append(
                     Failure(
-                        letter.job.id, kind.spec, letter.error_type, letter.error_message,
+                        letter.job.id, spec_row.spec, letter.error_type, letter.error_message,
                         letter.finished_ms,
                     )
                 )  # fmt: skip

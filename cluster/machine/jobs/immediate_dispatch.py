@@ -20,7 +20,9 @@ from cluster.machine.state import State
 
 @reduces(AssignNew)
 def assign_new(state: State, command: AssignNew, effects: Effects) -> Result:
-    result = _assign(state, command.worker_id, [*state.new_jobs[: command.count]], effects)
+    result = _assign_to_worker(
+        state, command.worker_id, [*state.new_jobs[: command.count]], effects
+    )
     if isinstance(result, AssignedIds):
         state.new_jobs = state.new_jobs[command.count :]
     return result
@@ -34,7 +36,7 @@ def assign_submitted(state: State, command: AssignSubmitted, effects: Effects) -
         result = results[-offset] if 0 < offset <= len(results) else None
         if type(result) is Submitted and not result.replayed:
             ids += range(result.first, result.first + result.count)
-    return _assign(state, command.worker_id, [*dict.fromkeys(ids)], effects)
+    return _assign_to_worker(state, command.worker_id, [*dict.fromkeys(ids)], effects)
 
 
 @reduces(AssignRun)
@@ -42,12 +44,12 @@ def assign_run(state: State, command: AssignRun, effects: Effects) -> Result:
     schedule = state.tables.schedules.get(command.schedule_id)
     job = state.tables.jobs.row(schedule.last_job_id) if schedule is not None else None
     is_new = job is not None and not job.attempt and job.created_ms == state.now_ms
-    return _assign(
+    return _assign_to_worker(
         state, command.worker_id, [job.id] if job is not None and is_new else [], effects
     )
 
 
-def _assign(state: State, worker_id: int, ids: list[int], effects: Effects) -> Result:
+def _assign_to_worker(state: State, worker_id: int, ids: list[int], effects: Effects) -> Result:
     """Returns the ids of the jobs that started, or the reason why the worker takes none."""
     result = assign_jobs(state, AssignJobs(worker_id, ids), effects)
     if not isinstance(result, Settled):
@@ -65,7 +67,7 @@ def _assign(state: State, worker_id: int, ids: list[int], effects: Effects) -> R
 def note_follow_ups(state: State, effects: Effects, ready_from: int) -> None:
     """Record the jobs that became ready because others ended.
     Jobs that were created in bulk are left to the dispatcher."""
-    state.next_jobs += operations.ready_alone(state, effects, ready_from)
+    state.next_jobs += operations.ready_individually(state, effects, ready_from)
 
 
 @reduces(AssignNext)
@@ -79,8 +81,8 @@ def assign_next(state: State, command: AssignNext, effects: Effects) -> Result:
         for job_id in state.next_jobs
         if (job := live.row(job_id)) is not None
         and job.state == lifecycle.READY
-        and job.kind.lane[1] in tasks
-        and (job.kind.lane[0] in queues or "*" in queues)
+        and job.spec_row.lane[1] in tasks
+        and (job.spec_row.lane[0] in queues or "*" in queues)
     ][: command.count]
     result = assign_jobs(state, AssignJobs(command.worker_id, wanted), effects)
     if not isinstance(result, Settled):

@@ -53,7 +53,7 @@ def version_of(state: State, job: Job) -> int:
     # omitted if empty, to match older releases
     notes = filter(None, (state.tables.job_notes.of(job.id),))
     keyed = keys.keys if keys is not None else None
-    fields = (job.kind.spec, job.run_at_ms, job.attempt, keyed, *notes)
+    fields = (job.spec_row.spec, job.run_at_ms, job.attempt, keyed, *notes)
     return (zlib.crc32(_encode(fields), zlib.crc32(job.payload)) >> 1) or 1
 
 
@@ -105,7 +105,7 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
         was_away = repay(state, job, changes.payload, effects)
         if was_away and run_at_ms is None:
             run_at_ms = 0  # its wait belonged to the old payload
-    respec(state, job, changed_spec(job.kind.spec, changes))
+    respec(state, job, changed_spec(job.spec_row.spec, changes))
     if changes.priority is not None:
         raise_priority(state, waited_for(state, job.id), changes.priority, effects)
     if command.keys is not None or command.drops_keys:
@@ -150,12 +150,14 @@ def current_definition(state: State, job_id: int) -> CurrentDefinition | None:
     keys, wants = state.tables.job_keys.of(job_id), state.tables.job_keys.wants(job_id)
     unique_key = row.extra.unique_key if row.extra is not None else ""
     notes, version = state.tables.job_notes.of(job_id), version_of(state, row)
-    return CurrentDefinition(row.kind.spec, row.payload, keys, wants, notes, unique_key, version)
+    return CurrentDefinition(
+        row.spec_row.spec, row.payload, keys, wants, notes, unique_key, version
+    )
 
 
 def spec_of(state: State, job_id: int) -> JobSpec | None:
     job = state.tables.jobs.get(job_id)
-    return None if job is None else job.kind.spec
+    return None if job is None else job.spec_row.spec
 
 
 @reduces(HoldJobs)
@@ -202,7 +204,7 @@ def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Reje
         return Rejected.NOT_READY
     if version_of(state, job) != each.before:
         return Rejected.STALE_VERSION
-    old = job.kind.spec
+    old = job.spec_row.spec
     if job.run_at_ms == lifecycle.FOR_JOBS_MS and spec.queue != old.queue:
         return Rejected.IN_USE  # it waits for other jobs or for locks
     if not _can_rename(state, job, each.unique_key):
@@ -221,7 +223,7 @@ def _remake(state: State, each: Remade, spec: JobSpec, effects: Effects) -> Reje
     respec(state, own, spec)
     if spec.priority != old.priority:
         raise_priority(state, waited_for(state, own.id), spec.priority, effects)
-    _give_needs(state, each)
+    _attach_needs(state, each)
     return None
 
 
@@ -240,7 +242,7 @@ def _replay(
         _free_key(state, extra, each.job_id)
         unique_key = each.unique_key
     revive(state, dead, retry, effects, spec, unique_key)
-    _give_needs(state, each)
+    _attach_needs(state, each)
     return None
 
 
@@ -251,7 +253,7 @@ def _can_rename(state: State, job: Job, unique_key: str) -> bool:
         return True
     held, dependents = state.tables.uniques.get(unique_key), state.tables.dependents
     is_free = held is None or held.job_id == job.id
-    return is_free and not dependents.before(job.id) and not dependents.behind(job.id)
+    return is_free and not dependents.before(job.id) and not dependents.queued_behind(job.id)
 
 
 def _free_key(state: State, extra: JobExtra, job_id: int) -> None:
@@ -260,7 +262,7 @@ def _free_key(state: State, extra: JobExtra, job_id: int) -> None:
         del state.tables.uniques[extra.unique_key]
 
 
-def _give_needs(state: State, each: Remade) -> None:
+def _attach_needs(state: State, each: Remade) -> None:
     keys = state.tables.job_keys
     if keys.jobs:
         keys.drop(each.job_id)

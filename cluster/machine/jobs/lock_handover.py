@@ -15,7 +15,7 @@ from cluster.machine.feature_level_support import LINES
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_suspect
 from cluster.machine.jobs.lock_queues import APART, Turn
-from cluster.machine.locks import give_back, take_for_job
+from cluster.machine.locks import release_job_hold, take_for_job
 from cluster.machine.state import State
 from cluster.machine.tables import Job, single_jobs
 from cluster.machine.time.replicated_timers import DUE
@@ -38,7 +38,7 @@ def start(state: State, job: Job, effects: Effects) -> None:
     lock_queues.leave(job.id)
     for name, places in row.wants.items():
         take_for_job(state, name, job.id, places)
-    at_once(_settle(state, row.wants, effects))
+    at_once(_update_queue_heads(state, row.wants, effects))
 
 
 def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) -> Steps[None]:
@@ -53,7 +53,7 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
         over = [job_id for job_id in over if job_id not in stopping]
     ended = attempts + over
     if not lock_queues.by_job.keys().isdisjoint(ended):  # skips the loop for jobs without locks
-        yield from _give_back_all(state, ended, changed, effects)
+        yield from _release_all(state, ended, changed, effects)
         for job_id in ended:
             if job_id not in state.tables.dead and job_id not in state.tables.jobs:
                 lock_queues.forget(job_id)
@@ -66,8 +66,8 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
         if row is None:
             continue
         if not row.place:  # it may already be queued if time was set back
-            queue, name = entry.kind.lane
-            lane = (queue, name + _lane_suffix(state, entry), entry.kind.spec.priority)
+            queue, name = entry.spec_row.lane
+            lane = (queue, name + _lane_suffix(state, entry), entry.spec_row.spec.priority)
             lock_queues.join(entry.id, lane, state.next_job_id)
             state.next_job_id += 1  # the queue position uses up a job id
         if not _may_start(state, entry.id):
@@ -75,10 +75,10 @@ def arrange(state: State, effects: Effects, ended_from: int, ready_from: int) ->
     if state.lanes_changed:
         yield from _split_lanes(state, changed, effects)
     state.locks_changed = {}
-    yield from _settle(state, changed, effects)
+    yield from _update_queue_heads(state, changed, effects)
 
 
-def _give_back_all(
+def _release_all(
     state: State, job_ids: Iterable[int], changed: dict[str, None], effects: Effects
 ) -> Steps[None]:
     """Release the locks of these jobs' ended attempts, and add the lock names to `changed`."""
@@ -91,7 +91,7 @@ def _give_back_all(
             changed |= dict.fromkeys(row.locks)
             lock_queues.leave(job_id)
             for name in row.wants:
-                give_back(state, name, job_id, effects)
+                release_job_hold(state, name, job_id, effects)
 
 
 def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
@@ -128,7 +128,7 @@ def _lane_suffix(state: State, job: Job) -> str:
     return f"{APART}{crc32(keys) % KEYED_LANES} {crc32(wants) % PLACED_LANES}"
 
 
-def _settle(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
+def _update_queue_heads(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
     """For the first job of each wait queue of these locks, make it ready if it may start, or park
     it."""
     lock_queues, left, seen = state.tables.lock_queues, deque(names), 0

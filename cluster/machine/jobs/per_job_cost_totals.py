@@ -105,7 +105,7 @@ def _slotless_ms(began: Counter[int], slots: int, now_ms: int) -> dict[int, int]
     return shared
 
 
-def share_slot(state: State, job: Job, slotless_ms: int) -> None:
+def record_slotless_time(state: State, job: Job, slotless_ms: int) -> None:
     """Record estimated time without a slot as if the worker had reported it."""
     if state.level >= RELAYS:
         spending = state.tables.spending
@@ -129,7 +129,7 @@ def charge_failed_attempt(
             and state.level >= BILLS
             and (without_ms := slots_shared(state, worker).get(job.started_ms))
         ):
-            share_slot(state, job, without_ms)
+            record_slotless_time(state, job, without_ms)
         spending = state.tables.spending
         row = spending.of(job.id)
         took_ms = state.now_ms - job.started_ms - slotless_ms(row.uses, job.attempt)

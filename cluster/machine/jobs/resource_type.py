@@ -65,8 +65,8 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
         return jobs_named(command.job_ids), None
     job = state.tables.jobs.get(command.job_id)
     shown = job and {
-        "queue": job.kind.spec.queue,
-        "priority": job.kind.spec.priority,
+        "queue": job.spec_row.spec.queue,
+        "priority": job.spec_row.spec.priority,
         "run_at_ms": job.run_at_ms,
         "payload_crc32": zlib.crc32(job.payload),
     }

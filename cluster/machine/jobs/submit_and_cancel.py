@@ -45,26 +45,28 @@ def submit_jobs(state: State, command: SubmitJobs, effects: Effects) -> Result |
     """Create jobs and return their ids. A known idempotency key returns the earlier result."""
     state.new_jobs, state.submitted = NO_JOBS, None
     if command.request_key:
-        answered = unique_and_idempotency_keys.find_request(state, command)
-        if answered is not None:
-            return answered
+        earlier_result = unique_and_idempotency_keys.find_request(state, command)
+        if earlier_result is not None:
+            return earlier_result
     if len(command.groups) != 1 or command.groups[0].unique_keys is not None:
         return _submit_in_steps(state, command, effects)
-    first = state.next_job_id
+    first_id = state.next_job_id
     create_group(state, command.groups[0], effects)
-    return _submitted(state, command, first, None)
+    return _record_submission(state, command, first_id, None)
 
 
-def _submitted(state: State, command: SubmitJobs, first: int, ids: list[int] | None) -> Result:
-    state.new_jobs = range(first, state.next_job_id)
-    result = state.submitted = Submitted(first, len(state.new_jobs), ids)
+def _record_submission(
+    state: State, command: SubmitJobs, first_id: int, ids: list[int] | None
+) -> Result:
+    state.new_jobs = range(first_id, state.next_job_id)
+    result = state.submitted = Submitted(first_id, len(state.new_jobs), ids)
     if command.request_key:
         unique_and_idempotency_keys.remember_request(state, command, result)
     return result
 
 
 def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Steps[Result]:
-    first = state.next_job_id
+    first_id = state.next_job_id
     ids: list[int] | None = None
     for count, group in enumerate(command.groups, 1):
         if count % CREATED_AT_ONCE == 0:
@@ -77,9 +79,9 @@ def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Ste
                 ids.extend(created)
         else:
             if ids is None:
-                ids = list(range(first, state.next_job_id))
+                ids = list(range(first_id, state.next_job_id))
             yield from _create_unique(state, group, ids, effects)
-    return _submitted(state, command, first, ids)
+    return _record_submission(state, command, first_id, ids)
 
 
 @reduces(SubmitMixed)
@@ -180,7 +182,7 @@ def _cancel(state: State, command: CancelJobs, effects: Effects) -> Steps[list[i
     return _cancel_rows(state, command, jobs, cleaning, effects)
 
 
-@bulk_fast_paths.cancel_rows.before
+@bulk_fast_paths.cancel_rows.with_fallback
 def _cancel_rows(
     state: State, command: CancelJobs, jobs: list[Job | None], cleaning: set[int], effects: Effects
 ) -> list[int]:

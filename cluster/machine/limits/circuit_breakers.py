@@ -149,9 +149,9 @@ class Breakers(Rows[Subject, Breaker]):
 def _watched(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]:
     """Yield the breakers that this job may open or close, each with the limit that configures
     it."""
-    name, limits = job.kind.spec.name, tables.limits
+    name, limits = job.spec_row.spec.name, tables.limits
     names = [name]
-    if limits.knows_tenants and (own := own_task(job.kind.lane)):
+    if limits.knows_tenants and (own := own_task(job.spec_row.lane)):
         names.append(own)
     for subject, limit in (
         *((Subject("task", each), limits.tasks.get(each)) for each in names),

@@ -119,7 +119,7 @@ def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> R
     if isinstance(move, GiveBack):
         _note_unclaimed(state, job, move.message_id)
     else:
-        open_mailbox(state, job.id, job.kind.spec.queue).is_closed = True
+        open_mailbox(state, job.id, job.spec_row.spec.queue).is_closed = True
     return 0
 
 
@@ -147,7 +147,7 @@ def _reply(state: State, job: Job, move: Reply, effects: Effects) -> Rejected | 
 
 
 def _publish(state: State, job: Job, move: Publish, effects: Effects) -> Rejected | int:
-    box, queue = mailbox_of(state, job.id), job.kind.spec.queue
+    box, queue = mailbox_of(state, job.id), job.spec_row.spec.queue
     new = Published(move.name, move.value, state.now_ms)
     old = None if box is None else box.published.get(move.name)
     if box is not None and old is None and len(box.published) >= limits.STATE_NAMES_MAX:
@@ -242,7 +242,7 @@ def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | Non
     job = state.tables.jobs.get(job_id)
     if job is None:
         return Rejected.FINISHED if 0 < job_id < state.next_job_id else Rejected.UNKNOWN_JOB
-    if prefix_owner(job.kind.spec.queue) != prefix_owner(queue):
+    if prefix_owner(job.spec_row.spec.queue) != prefix_owner(queue):
         return Rejected.STALE_VERSION  # The payload may be encrypted for another tenant.
     box = mailbox_of(state, job_id)
     if (box is not None and box.is_closed) or cancelled_for(state, job) is not None:

@@ -190,7 +190,7 @@ class Mailboxes:
         if (box := self.by_job.get(job_id)) is None:
             return
         gone = [each for each, is_kept in zip(records, kept, strict=True) if not is_kept]
-        self.give_back(
+        self.mark_unread(
             job_id, [each.event_number for each in gone if each.event.startswith(MAILBOX)]
         )
         if any(each.kind == COMPLETED for each in gone):
@@ -200,9 +200,9 @@ class Mailboxes:
         """Make unclaimed messages unread once this attempt has ended or restarted the function."""
         unclaimed, box.unclaimed = box.unclaimed, ()
         if attempt == box.unclaimed_attempt:
-            self.give_back(box.job_id, unclaimed)
+            self.mark_unread(box.job_id, unclaimed)
 
-    def give_back(self, job_id: int, message_ids: Sequence[int]) -> None:
+    def mark_unread(self, job_id: int, message_ids: Sequence[int]) -> None:
         """Mark these received messages as unread again."""
         box = self.by_job.get(job_id)
         if box is None or not message_ids:

@@ -11,7 +11,7 @@ from cluster.machine.base.pagination import first_by
 from cluster.machine.base.sorted_dict import Search
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
@@ -108,7 +108,7 @@ def schedule(state: State, schedule_id: str) -> ScheduleView | None:
 
 
 def schedules(
-    state: State, after_id: str, limit: int, queues: SomeQueues | None = None
+    state: State, after_id: str, limit: int, queues: QueueSet | None = None
 ) -> list[ScheduleView]:
     """Return a page of schedules after `after_id`, ordered by id, optionally only of `queues`."""
     table = state.tables.schedules
@@ -117,7 +117,7 @@ def schedules(
     return [_schedule(state, row) for row in islice(rows, limit)]
 
 
-def _is_of(state: State, queues: SomeQueues | None, row: ScheduleRow) -> bool:
+def _is_of(state: State, queues: QueueSet | None, row: ScheduleRow) -> bool:
     if queues is None:
         return True
     if not queues.have(row.spec.queue):
@@ -127,7 +127,7 @@ def _is_of(state: State, queues: SomeQueues | None, row: ScheduleRow) -> bool:
 
 
 def next_schedules(
-    state: State, limit: int, queues: SomeQueues | None = None
+    state: State, limit: int, queues: QueueSet | None = None
 ) -> Search[list[ScheduleView]]:
     """Return the schedules that fire next, the soonest first."""
 

@@ -35,10 +35,10 @@ Link = tuple[str, Iterable[str]]
 def queue_of(tables: Tables, job_id: int) -> str | None:
     """Return the queue of a live job, a dead letter or a job that is being stopped."""
     if (entry := tables.jobs.find(job_id)) is not None:
-        return entry.kind.spec.queue
+        return entry.spec_row.spec.queue
     stopping = tables.stopping.by_job.get(job_id)
     letter = tables.dead.get(job_id) if stopping is None else stopping.letter
-    return None if letter is None else letter.job.kind.spec.queue
+    return None if letter is None else letter.job.spec_row.spec.queue
 
 
 def queues_of(tables: Tables, job_ids: Iterable[int]) -> Iterator[str]:

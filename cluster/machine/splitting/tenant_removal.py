@@ -54,17 +54,17 @@ class Removal:
         self._state, self._tables = state, state.tables
         self._tenants, self._is_inverse = frozenset(tenants), is_inverse
 
-    def _tenant_goes(self, tenant: str) -> bool:
+    def _removes_tenant(self, tenant: str) -> bool:
         return (tenant in self._tenants) != self._is_inverse
 
     def _is_removed(self, name: str) -> bool:
-        return self._tenant_goes(prefix_owner(name))
+        return self._removes_tenant(prefix_owner(name))
 
-    def _setting_goes(self, owner: str) -> bool:
+    def _removes_setting(self, owner: str) -> bool:
         is_tenant = owner in self._tenants or owner in self._tables.keys.tenants
-        return is_tenant and self._tenant_goes(owner)
+        return is_tenant and self._removes_tenant(owner)
 
-    def _jobs_go(self, job_ids: Iterable[int]) -> bool:
+    def _removes_jobs(self, job_ids: Iterable[int]) -> bool:
         """Return whether the first of these jobs that still exists is to be removed."""
         queue = next(queues_of(self._tables, job_ids), None)
         return queue is not None and self._is_removed(queue)
@@ -77,24 +77,28 @@ class Removal:
             flow = tables.workflows.by_id.get(record.job_id)
             queue = f"{flow.owner}." if flow is not None else queue_of(tables, record.job_id)
             # An operator's key has no prefix. Once its job has ended, both sides keep it.
-            if self._setting_goes(prefix_owner(key)) if queue is None else self._is_removed(queue):
+            if (
+                self._removes_setting(prefix_owner(key))
+                if queue is None
+                else self._is_removed(queue)
+            ):
                 del tables.uniques[key]
             yield
 
     def links(self) -> Iterator[None]:
         tables = self._tables
         for waiting in [*tables.dependents.rows()]:
-            if self._jobs_go(
+            if self._removes_jobs(
                 chain(range(waiting.first, waiting.first + waiting.count), waiting.open)
             ):
                 tables.dependents.drop(waiting)
             yield
         for row in [*tables.callbacks.rows()]:
-            if self._jobs_go(range(row.first, row.first + row.count)):
+            if self._removes_jobs(range(row.first, row.first + row.count)):
                 tables.callbacks.put(replace(row, left=0))
             yield
         for caller in [*tables.callers.rows()]:
-            if self._jobs_go((caller.job_id, *caller.calls)):
+            if self._removes_jobs((caller.job_id, *caller.calls)):
                 tables.callers.drop(caller.job_id)
             yield
         for box in [*tables.mailboxes.by_job.values()]:
@@ -104,7 +108,9 @@ class Removal:
 
     def workflows(self) -> Iterator[None]:
         tables = self._tables
-        for row in [row for row in tables.workflows.by_id.values() if self._tenant_goes(row.owner)]:
+        for row in [
+            row for row in tables.workflows.by_id.values() if self._removes_tenant(row.owner)
+        ]:
             for place, step in enumerate(row.steps):
                 tables.workflows.waits_no_more(row, place)
                 for first in chain(step.runs, step.undo_runs):
@@ -119,7 +125,7 @@ class Removal:
         """Remove the live jobs. The totals count them as skipped, so that no total decreases."""
         state, tables = self._state, self._tables
         queues = {name for name in tables.queues if self._is_removed(name)}
-        for entry in [each for each in tables.jobs.entries() if each.kind.spec.queue in queues]:
+        for entry in [each for each in tables.jobs.entries() if each.spec_row.spec.queue in queues]:
             state.totals.skipped += entry.live
             ids = operations.discard(state, entry)
             for job_id in ids if have_side_data(tables, ids) else ():
@@ -127,7 +133,7 @@ class Removal:
                 yield
             yield
         for row in [*tables.stopping.by_job.values()]:
-            if row.letter.job.kind.spec.queue in queues:
+            if row.letter.job.spec_row.spec.queue in queues:
                 tables.stopping.drop(row)
                 operations.release(state, row.letter.job, lifecycle.RUNNING)
                 self._drop_side_data(row.letter.job.id)
@@ -188,11 +194,11 @@ class Removal:
                 events.drop(name)
                 yield
         for settings in (tables[Secrets], tables[SecretBindings], tables[Declarations]):
-            for name in [n for n in settings.by_name if self._setting_goes(prefix_owner(n))]:
+            for name in [n for n in settings.by_name if self._removes_setting(prefix_owner(n))]:
                 settings.drop(name)
                 yield
         for template in [*tables[Templates].rows()]:
-            is_shared = template.shared and not self._setting_goes(prefix_owner(template.name))
+            is_shared = template.shared and not self._removes_setting(prefix_owner(template.name))
             if self._is_removed(template.name) and not is_shared:
                 tables[Templates].drop(template.name)
             yield
@@ -214,17 +220,21 @@ class Removal:
 
     def limits(self) -> Iterator[None]:
         tables = self._tables
-        for control in [row for row in tables.controls.rows() if self._setting_goes(row.owner)]:
+        for control in [row for row in tables.controls.rows() if self._removes_setting(row.owner)]:
             tables.controls.put(Control(control.kind, control.name))
             yield
-        for limit in [row for row in tables.limits.rows() if self._setting_goes(row.subject.owner)]:
+        for limit in [
+            row for row in tables.limits.rows() if self._removes_setting(row.subject.owner)
+        ]:
             tables.limits.put(Limit(*limit.subject))
             yield
-        for row in [row for row in tables.breakers.rows() if self._setting_goes(row.subject.owner)]:
+        for row in [
+            row for row in tables.breakers.rows() if self._removes_setting(row.subject.owner)
+        ]:
             tables.breakers.drop(row.subject)
             yield
         for subject in [Subject(each.kind, each.name, each.value) for each in tables.starts.rows()]:
-            if self._setting_goes(subject.owner):
+            if self._removes_setting(subject.owner):
                 tables.starts.forget(subject)
             yield
         tables.count_tenants()
@@ -232,7 +242,7 @@ class Removal:
 
     def tenants(self) -> Iterator[None]:
         tables = self._tables
-        for tenant in sorted(filter(self._setting_goes, {*self._tenants, *tables.keys.tenants})):
+        for tenant in sorted(filter(self._removes_setting, {*self._tenants, *tables.keys.tenants})):
             tables.tenants.drop(tenant)
             tables.payload_keys.forget(tenant)
             tables[AskedTopics].drop(tenant)
@@ -243,7 +253,9 @@ class Removal:
         """Remove the undo entries of the removed tenants. An operator's entry stays in the old
         cell, without the jobs that have moved."""
         log = self._tables.undo_log
-        for entry in [entry for entry in log.entries.values() if self._tenant_goes(entry.tenant)]:
+        for entry in [
+            entry for entry in log.entries.values() if self._removes_tenant(entry.tenant)
+        ]:
             log.drop(entry.id)
             yield
         if not self._is_inverse:

@@ -58,7 +58,7 @@ def _jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind
             yield from _runs(state, str(schedule_id), until_ms)
     else:
         for entry, jobs in tables.jobs.sample_due(group, SCANNED_MAX):
-            yield Kind.of(entry.kind.lane, tables.job_keys.jobs.get(entry.id)), jobs
+            yield Kind.of(entry.spec_row.lane, tables.job_keys.jobs.get(entry.id)), jobs
 
 
 def _runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:

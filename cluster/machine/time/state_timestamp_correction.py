@@ -144,9 +144,9 @@ def _set_links_back(state: State, shift: Shift) -> None:
 
 def _postpone(state: State, entry: JobEntry) -> None:
     after = (POSTPONE_RETRY if entry.failures else POSTPONE)[entry.state]
-    state.tables.count_kind(entry.kind, entry.state, -entry.live)
+    state.tables.count_by_spec(entry.spec_row, entry.state, -entry.live)
     entry.state = after
-    state.tables.count_kind(entry.kind, after, entry.live)
+    state.tables.count_by_spec(entry.spec_row, after, entry.live)
 
 
 def _set_others_back(state: State, shift: Shift) -> None:
@@ -177,7 +177,7 @@ class TimerWheelBuilder:
         if entry.state in WAITING:
             self._add(DUE, entry.run_at_ms, entry)
         elif entry.state == lifecycle.RUNNING and not self._is_past_deadline(entry):
-            due_ms = entry.started_ms + entry.kind.spec.timeout_ms + OVERDUE_GRACE_MS
+            due_ms = entry.started_ms + entry.spec_row.spec.timeout_ms + OVERDUE_GRACE_MS
             if due_ms > self._state.now_ms:
                 self._add(OVERDUE, due_ms, entry)
 

@@ -80,7 +80,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
 
     def without_queues(self, prefix: str | tuple[str, ...]) -> BeforeImage:
         """Return a copy that holds nothing of the jobs in queues with this prefix."""
-        letters = [e for e in self.jobs() if not e.job.kind.spec.queue.startswith(prefix)]
+        letters = [e for e in self.jobs() if not e.job.spec_row.spec.queue.startswith(prefix)]
         kept = {letter.job.id for letter in letters}
 
         def covers_any(row: Dependents | Callbacks) -> bool:
@@ -141,7 +141,7 @@ def letters_of(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJo
 
 def mark(job: Job) -> int:
     """Return a checksum of a job's spec and payload, to detect later changes."""
-    return crc32(_encode(job.kind.spec), crc32(job.payload))
+    return crc32(_encode(job.spec_row.spec), crc32(job.payload))
 
 
 def before_image_of(
@@ -204,6 +204,6 @@ def _add_links(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> 
     found.waits, found.callbacks = [*waits.values()], [*callbacks.values()]
 
 
-def due_again_ms(state: State, was_ms: int) -> int:
+def restored_due_ms(state: State, was_ms: int) -> int:
     """Return a restored job's due time. From level BILLS on it keeps its place in the queue."""
     return was_ms if state.level >= BILLS else max(was_ms, state.now_ms)

@@ -21,7 +21,7 @@ from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.ending.outcome_json_for_dependents import status_in
 from cluster.machine.jobs.ending.side_data_for_history import with_needs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
-    can_hold_again,
+    can_reacquire,
     hold_unique,
     live_before,
     release_unique,
@@ -34,7 +34,7 @@ from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.time.correct_one_timestamp import is_named, unnamed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
-from cluster.machine.undo.before_image import SKIPPED, BeforeImage, due_again_ms, mark
+from cluster.machine.undo.before_image import SKIPPED, BeforeImage, mark, restored_due_ms
 from cluster.machine.undo.deleted_schedules import return_schedule
 from cluster.machine.undo.log import KEPT_MS, PREFIX, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
@@ -147,7 +147,7 @@ def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> N
 
 def _result_of(log: UndoLog, page: UndoPage, codes: dict[int, int]) -> Undone:
     gone = {job_id: code for job_id, code in codes.items() if code and code not in NOT_YET}
-    log.name_left(page.undo_id, gone)
+    log.record_unrestorable(page.undo_id, gone)
     return Undone([*codes], [*codes.values()])
 
 
@@ -193,12 +193,14 @@ def _restore_cancelled(
     function = side_data.functions.get(job.id)
     if function is not None and function.waits and function.away == job.attempt:
         due_ms = 0  # It was suspended, and only its next attempt can reopen its waits.
-    since_ms = due_again_ms(state, _due_since_ms(state, job, gone_ms)) if due_ms else state.now_ms
+    since_ms = (
+        restored_due_ms(state, _due_since_ms(state, job, gone_ms)) if due_ms else state.now_ms
+    )
     if wait is not None:
-        wait = _wait_again(state, wait)
-    kind = tables.intern(job.kind.spec)
-    kind.jobs += 1
-    job.kind, job.worker_id, job.started_ms = kind, 0, 0
+        wait = _restore_dependency_row(state, wait)
+    spec_row = tables.intern_spec(job.spec_row.spec)
+    spec_row.jobs += 1
+    job.spec_row, job.worker_id, job.started_ms = spec_row, 0, 0
     state.totals.submitted += 1
     if letter.error_type == SKIPPED:
         state.totals.unskipped += 1
@@ -231,10 +233,10 @@ def _due_since_ms(state: State, job: Job, gone_ms: int) -> int:
 
 def _is_held_behind(state: State, key: str, job_id: int) -> bool:
     record = state.tables.uniques.get(key)
-    return record is not None and record.job_id in state.tables.dependents.behind(job_id)
+    return record is not None and record.job_id in state.tables.dependents.queued_behind(job_id)
 
 
-def _wait_again(state: State, wait: Dependents) -> Dependents | None:
+def _restore_dependency_row(state: State, wait: Dependents) -> Dependents | None:
     """Restore a dependency row and return it. Return None if all dependencies have ended."""
     table = state.tables.dependents
     if table.of(wait.first) is not None:
@@ -354,7 +356,7 @@ def _revert_replay(
     tables.count(job, job.state, -1)
     job.state = EXPIRED[job.state]
     tables.jobs.remove(job_id)
-    tables.release_spec(job.kind)
+    tables.release_spec(job.spec_row)
     state.totals.revived -= 1
     tables.job_keys.drop(job_id)
     tables.checkpoints.drop(job_id)
@@ -493,7 +495,7 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Re
 def _is_key_free(state: State, extra: JobExtra, job_id: int, wait: Dependents | None) -> bool:
     """Return whether the job can take its unique key again. The key may also be held by the job's
     predecessor, to which it had returned."""
-    if can_hold_again(state, extra, job_id):
+    if can_reacquire(state, extra, job_id):
         return True
     holder = state.tables.uniques[extra.unique_key].job_id
     if wait is not None and wait.in_order and holder in wait.open:

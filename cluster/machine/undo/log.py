@@ -232,10 +232,10 @@ class UndoLog:
                 yield
             ran = tuple(each.job.id for each in some if each.job.state == lifecycle.RUNNING)
             before_image = before_image_of(state, some, waits)
-            if not self._gives_up(state, before_image):
+            if not self._drop_if_too_large(state, before_image):
                 self.write(kind, before_image, ran)
 
-    def _gives_up(self, state: State, before_image: BeforeImage) -> bool:
+    def _drop_if_too_large(self, state: State, before_image: BeforeImage) -> bool:
         """Counts these jobs as lost if their steps alone cannot fit. Encoding them first would read
         gigabytes from disk when thousands of functions are cancelled."""
         entry = self.entries.get(self.writes_to)
@@ -267,7 +267,7 @@ class UndoLog:
         if rows:
             before_image = before_image.only({row.id for row in rows})
             before_image.marks.update((row.id, mark(row)) for row in rows)
-            if not self._gives_up(state, before_image):
+            if not self._drop_if_too_large(state, before_image):
                 self.write("replayed", before_image)
 
     def write(self, kind: Kind, before_image: BeforeImage, ran: tuple[int, ...] = ()) -> None:
@@ -383,7 +383,9 @@ class UndoLog:
         before_image = page.before_image()
         ids = before_image.letters.jobs.ids
         kept = {
-            e.job.id for e in before_image.jobs() if not e.job.kind.spec.queue.startswith(prefix)
+            e.job.id
+            for e in before_image.jobs()
+            if not e.job.spec_row.spec.queue.startswith(prefix)
         }
         self.take(page.undo_id, page.number)
         if kept:
@@ -391,7 +393,9 @@ class UndoLog:
             ran = tuple(job_id for job_id in page.ran if job_id in kept)
             self._put(replace(page, jobs=len(kept), data=data, ran=ran, first=min(kept)))
         self.count_undone(page.undo_id, 0, len(ids) - len(kept))
-        self.name_left(page.undo_id, {job_id: code for job_id in ids if job_id not in kept})
+        self.record_unrestorable(
+            page.undo_id, {job_id: code for job_id in ids if job_id not in kept}
+        )
 
     def remove_schedule(self, page: UndoPage) -> None:
         """Remove a deleted schedule for good, and its entry if that holds nothing else."""
@@ -401,7 +405,7 @@ class UndoLog:
         if entry.jobs == 1:
             self.drop(entry.id)
 
-    def name_left(self, undo_id: int, codes: dict[int, int]) -> None:
+    def record_unrestorable(self, undo_id: int, codes: dict[int, int]) -> None:
         """Record why these jobs cannot be restored, so that a repeated request reports it too."""
         if codes:
             data = _packed([*codes]) + bytes(codes.values())

@@ -17,7 +17,7 @@ from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.jobs.storage.running_jobs import RunningJobs
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.attempt_cost import Rate, rate_of
 from cluster.machine.workers.remembered_pools import PastPools
@@ -287,7 +287,7 @@ class WorkerView(Struct, gc=False):
 
 
 def workers(
-    state: State, after_id: int, limit: int, queues: SomeQueues | None = None
+    state: State, after_id: int, limit: int, queues: QueueSet | None = None
 ) -> list[WorkerView]:
     """Return workers with ids above `after_id`, in order of registration. With `queues`, return
     only workers that serve no other queues."""

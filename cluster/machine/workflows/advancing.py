@@ -206,7 +206,7 @@ def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects
             detail = f"the steps that begin with it are given over {GIVEN_BYTES_MAX} bytes"
             raise StepError(f"{detail}: return references to large results")
         if plan.is_group:
-            size = yield from lay_out(state.level, flow, place)
+            size = yield from prepare_map_items(state.level, flow, place)
             yield from create_items(state, flow, place, effects)
             if not step.total:
                 _end_group(state, flow, place)
@@ -527,7 +527,7 @@ USUAL = (b",", b", ")  # common separators; other lists are several times slower
 _decode = msgspec.json.Decoder(list[Raw]).decode
 
 
-def lay_out(level: int, flow: Workflow, place: int) -> Steps[int]:
+def prepare_map_items(level: int, flow: Workflow, place: int) -> Steps[int]:
     """Prepare the items of a map step that starts, and return the total bytes of their payloads.
     Raises StepError."""
     plan, step = flow.plans[place], flow.steps[place]

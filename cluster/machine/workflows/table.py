@@ -153,7 +153,7 @@ def await_key(workflow_id: int, place: int) -> str:
     return f"{workflow_id}/{place}"
 
 
-class _KeptRuns:
+class _RetainedRuns:
     """The finished workflows of one tenant, grouped by schedule. Workflows without a schedule are
     the group "". The grouping keeps a nightly run available for reruns on a busy cluster."""
 
@@ -195,7 +195,7 @@ class WorkflowTable:
         self._over: dict[int, int] = {}  # id -> size
         self._over_of: dict[str, dict[int, None]] = {}  # by owner, in the order of `_over`
         self._over_bytes = Usage()
-        self._kept_runs: dict[str, _KeptRuns] = {}  # by owner
+        self._retained_runs: dict[str, _RetainedRuns] = {}  # by owner
         self.usage = Usage()  # counts running workflows
         self.has_shares = False  # True from level ISOLATION on
         self.half_undone: dict[int, None] = {}  # ids of workflows that ended with a failed undo
@@ -260,7 +260,7 @@ class WorkflowTable:
         size = self._over[row.id] = row.size()
         self._over_of.setdefault(row.owner, {})[row.id] = None
         self._over_bytes.add(row.owner, size)
-        self._kept_runs.setdefault(row.owner, _KeptRuns()).add(row, size)
+        self._retained_runs.setdefault(row.owner, _RetainedRuns()).add(row, size)
         self.usage.add(row.owner, -1)
         if any(step.undo == lifecycle.FAILED for step in row.steps):
             self.half_undone[row.id] = None
@@ -278,7 +278,7 @@ class WorkflowTable:
             else:
                 owner = self._over_bytes.largest()
             for oldest in (
-                self._kept_runs[owner].first_to_forget(by_count=by_count),
+                self._retained_runs[owner].first_to_forget(by_count=by_count),
                 next(iter(self._over_of[owner])),
             ):
                 if oldest != ended.id:
@@ -290,16 +290,16 @@ class WorkflowTable:
         if row.id in self._over:
             size = row.size()
             self._over_bytes.add(row.owner, size - self._over[row.id])
-            self._kept_runs[row.owner].sizes.add(row.schedule_id, size - self._over[row.id])
+            self._retained_runs[row.owner].sizes.add(row.schedule_id, size - self._over[row.id])
             self._over[row.id] = size
 
     def reopen(self, row: Workflow) -> None:
         if row.id in self._over:
-            self._kept_runs[row.owner].drop(row, self._over[row.id])
+            self._retained_runs[row.owner].drop(row, self._over[row.id])
             self._over_bytes.add(row.owner, -self._over.pop(row.id))
             del self._over_of[row.owner][row.id]
             if not self._over_of[row.owner]:
-                del self._over_of[row.owner], self._kept_runs[row.owner]
+                del self._over_of[row.owner], self._retained_runs[row.owner]
             self.usage.add(row.owner)
         self.half_undone.pop(row.id, None)
 
@@ -402,6 +402,6 @@ class WorkflowTable:
                     assert is_awaited, f"{name}: step {place} is running without open jobs"
         assert awaited == self._awaited, "the index of awaited events is wrong"
         assert self._over_bytes.total == sum(self._over.values()), "wrong size of kept workflows"
-        kept = sum(each.sizes.total for each in self._kept_runs.values())
+        kept = sum(each.sizes.total for each in self._retained_runs.values())
         assert kept == self._over_bytes.total, "wrong size of kept runs"
         assert self.usage.total == len(self.by_id) - len(self._over), "wrong count of workflows"

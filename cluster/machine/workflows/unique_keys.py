@@ -60,7 +60,7 @@ def _results(state: State, flow: Workflow) -> tuple[tuple[str, int], ...]:
     return tuple(ends) if len(ends) <= RESULTS_MAX else ()
 
 
-def give_keys(state: State) -> None:
+def migrate_workflow_keys(state: State) -> None:
     """Move workflow keys into the table of unique keys when the cluster reaches level HOLDS."""
     for flow in state.tables.workflows.rows():  # their order is the same on every member
         if not flow.key:

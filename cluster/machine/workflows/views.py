@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.queue_and_task_controls import SomeQueues
+from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.output_conditions import Condition
@@ -93,7 +93,7 @@ def workflow(state: State, workflow_id: int) -> WorkflowView | None:
 
 
 def workflows(
-    state: State, before_id: int, status: str, name: str, queues: SomeQueues | None = None
+    state: State, before_id: int, status: str, name: str, queues: QueueSet | None = None
 ) -> Iterator[WorkflowSummary | None]:
     """Yield the workflows with ids below `before_id`, newest first. 0 or "" disables a filter.
 

@@ -30,7 +30,7 @@ class Shares:
         self._runs_ms: dict[str, float] = {}
         self._now_ms = 0.0  # the virtual time of the participant served last
         self._charged: dict[int, Charge] = {}  # by job
-        self._kept_max = SHARERS_KEPT_MIN
+        self._prune_threshold = SHARERS_KEPT_MIN
         self.ages: dict[str, int] = {}  # by task name: since when its first job is due
 
     def join(self, who: str) -> None:
@@ -54,7 +54,7 @@ class Shares:
         self._now_ms = max(self._now_ms, due_ms)
         self._due_ms[who] = due_ms + each_ms * len(job_ids) / weight
         self._charged.update(dict.fromkeys(job_ids, Charge(who, each_ms, weight)))
-        if len(self._due_ms) > self._kept_max:
+        if len(self._due_ms) > self._prune_threshold:
             self._forget()
 
     @property
@@ -83,4 +83,4 @@ class Shares:
         new."""
         self._due_ms = {who: due for who, due in self._due_ms.items() if due >= self._now_ms}
         self._runs_ms = {who: ms for who, ms in self._runs_ms.items() if who in self._due_ms}
-        self._kept_max = max(2 * len(self._due_ms), SHARERS_KEPT_MIN)
+        self._prune_threshold = max(2 * len(self._due_ms), SHARERS_KEPT_MIN)

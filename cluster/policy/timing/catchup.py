@@ -108,7 +108,7 @@ def decide(
         yield from case.omitted_between(accounted_ms, due[0])
     case.occurs(*due)
     following = yield from case.walk_on(due[0])
-    case.settle()
+    case.finish()
     return Decision(case.launches, case.late, case.records.all(), following)
 
 
@@ -151,7 +151,7 @@ class _DecisionBuilder:
         self._now_ms = now_ms
         self._calendars = calendars
         self._counted_max = counted_max
-        self._kept = {"skip": 0, "one": 1, "all": plan.catchup_max}[plan.catchup]
+        self._catchup_limit = {"skip": 0, "one": 1, "all": plan.catchup_max}[plan.catchup]
         self._dropped = DROPPED[plan.catchup]
         self._oldest_ms = now_ms - plan.catchup_window_ms
         self._on_time_ms = now_ms - ON_TIME_MS
@@ -160,7 +160,7 @@ class _DecisionBuilder:
 
     def pause(self) -> None:
         """Treat every occurrence as missed because of a pause."""
-        self._kept, self._dropped, self._oldest_ms = 0, PAUSED, 0
+        self._catchup_limit, self._dropped, self._oldest_ms = 0, PAUSED, 0
         self._on_time_ms = self._now_ms + 1
 
     # -- recording -------------------------------------------------------------------------------
@@ -168,18 +168,18 @@ class _DecisionBuilder:
     def occurs(self, nominal_ms: int, fire_ms: int) -> None:
         """Classify the next due occurrence as on time, too old, or a candidate for catch-up."""
         if fire_ms >= self._on_time_ms:
-            self._flush(0 if self._plan.catchup == "one" else self._kept)
+            self._flush(0 if self._plan.catchup == "one" else self._catchup_limit)
             self.launches.append(nominal_ms)
         elif nominal_ms < self._oldest_ms:
             self._omit((TOO_OLD, nominal_ms, nominal_ms, 1))
         else:
             self._waiting.append(("", nominal_ms, nominal_ms, 1))
             self._waiting_runs += 1
-            self._shed(self._kept)
+            self._shed(self._catchup_limit)
 
-    def settle(self) -> None:
+    def finish(self) -> None:
         """Finish the decision after the last due occurrence."""
-        self._flush(self._kept)
+        self._flush(self._catchup_limit)
 
     def _omit(self, row: Row) -> None:
         if self._waiting:
@@ -280,7 +280,7 @@ class _DecisionBuilder:
         every_ms = trigger.every_ms
         newest_ms = min(self._on_time_ms, self._now_ms) - plan.jitter_ms
         newest_ms = min(newest_ms, plan.end_ms) if plan.end_ms else newest_ms
-        count = (newest_ms - after_ms) // every_ms - self._kept - 1
+        count = (newest_ms - after_ms) // every_ms - self._catchup_limit - 1
         if count < INTERVALS_MIN or (after_ms - trigger.anchor_ms) % every_ms:
             return after_ms
         self._shed(0)
@@ -310,7 +310,7 @@ class _DecisionBuilder:
                 runs += isinstance(what, Occurrence)
                 if what.nominal_ms > self._now_ms or steps > self._counted_max:
                     break
-            if runs > self._kept or steps > self._counted_max:
+            if runs > self._catchup_limit or steps > self._counted_max:
                 self._shed(0)
                 self.records.add(UNCOUNTED, first.nominal_ms, start_ms)
                 return start_ms

@@ -115,7 +115,7 @@ class ThreadWait:
         self._ended: tuple[Any, BaseException | None] | None = None
         self._runs_step = False
         self._is_stopped = False
-        self._is_alone = False  # The thread has stopped waiting.
+        self._is_abandoned = False  # The thread has stopped waiting.
         self.frame: FrameType | None = None  # The top of the thread's stack while it waits.
         self.handled: BaseException | None = None  # The exception that the thread handles then.
 
@@ -133,7 +133,7 @@ class ThreadWait:
             while (order := self._next()) is not None:
                 order()
         except BaseException as error:
-            self._is_alone = True
+            self._is_abandoned = True
             with suppress(RuntimeError):  # the loop has ended
                 self._loop.call_soon_threadsafe(self._cancel)
             if isinstance(error, RuntimeError) and self._loop.is_closed():
@@ -239,7 +239,7 @@ class ThreadWait:
         try:
             value, error = await asyncio.shield(ended)
         except asyncio.CancelledError:  # The step timed out.
-            while not ended.done() and not self._is_alone:
+            while not ended.done() and not self._is_abandoned:
                 call.interrupt()
                 await asyncio.wait((ended,), timeout=REINTERRUPT_SECONDS)
             raise
@@ -252,7 +252,7 @@ class ThreadWait:
         raise error
 
     def serves(self, task: asyncio.Task[Any] | None) -> bool:
-        return task is self._task and not self._is_alone
+        return task is self._task and not self._is_abandoned
 
 
 _WAITING: ContextVar[ThreadWait | None] = ContextVar("quorate_thread_wait", default=None)

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import UNSET, Raw
 
 from ...clients import payloads, secret_reference
-from ...clients.job_request_builder import JobRequest, job_request, texts_of
+from ...clients.job_request_builder import JobRequest, encode_requests, job_request
 from ...clients.large_outputs import MARK, LargeOutputs
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from . import step_names as names
@@ -88,7 +88,7 @@ def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
 async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     """Submits the job once across all attempts, and returns its result."""
     if function.store.is_alone:
-        run = function.store.run_call or _run_here
+        run = function.store.run_call or _run_in_process
         return await function.run(name, lambda: run(asked), asked.returns, Options(0))
     key = names.key_of(name)
     found = await function.wait(name, StepMove("call"), partial(_text_of, asked))
@@ -108,8 +108,8 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
 async def _text_of(asked: PreparedCall) -> Raw:
     request = asked.request
     if asked.task is not None:
-        (request,) = await asked.task.app.client._large_payloads.stored([request])
-    text = b'{"job":%b' % texts_of([request])[0]
+        (request,) = await asked.task.app.client._large_payloads.offload([request])
+    text = b'{"job":%b' % encode_requests([request])[0]
     if asked.undo is not None:
         text += b',"undo":%b' % asked.undo.to_json()
     if (inherited := INHERITED.get()) != INHERITED_BY_DEFAULT:
@@ -128,7 +128,7 @@ def _error_of(outcome: Outcome) -> QuorateError:
     )  # fmt: skip
 
 
-async def _run_here(asked: PreparedCall) -> Any:
+async def _run_in_process(asked: PreparedCall) -> Any:
     """Runs the task in this process, for tests without a cluster."""
     if asked.task is None:
         raise TypeError(

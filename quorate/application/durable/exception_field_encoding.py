@@ -80,18 +80,18 @@ class Saver:
     def __init__(self, save_error: Callable[[BaseException, Saver], Any]) -> None:
         self._save_error = save_error
         self._path: list[int] = []  # The ids of the values that are being saved.
-        self.room = BYTES_MAX
+        self.bytes_left = BYTES_MAX
         self.work = BYTES_MAX // VALUE_BYTES * 2  # Unlike room, a failed field does not return it.
         self.tagged = 0  # How many values needed a tag so far.
 
     def field(self, value: Any) -> Any:
         """Saves one field. If that raises Unsavable, the field does not count towards the size
         limit."""
-        room = self.room
+        room = self.bytes_left
         try:
             return self.save(value)
         except Exception as error:
-            self.room = room
+            self.bytes_left = room
             if isinstance(error, Unsavable):
                 raise
             raise Unsavable(
@@ -110,13 +110,13 @@ class Saver:
             self._path.pop()
 
     def use(self, size: int) -> None:
-        if size > self.room or self.work < 0:
+        if size > self.bytes_left or self.work < 0:
             raise Unsavable(TOO_LARGE)
-        self.room -= size
+        self.bytes_left -= size
 
     def tag(self, kind: str, value: Any, place: str = "") -> dict[str, Any]:
         self.tagged += 1
-        self.room -= VALUE_BYTES + len(place)
+        self.bytes_left -= VALUE_BYTES + len(place)
         return {TAG: kind, "v": value, **({"class": place} if place else {})}
 
     def _save(self, value: Any) -> Any:
@@ -140,7 +140,7 @@ class Saver:
         return self._scalar(value)
 
     def _text(self, value: str | bytes | bytearray) -> Any:
-        if len(value) > self.room:
+        if len(value) > self.bytes_left:
             raise Unsavable(TOO_LARGE)
         try:
             text = str.__str__(value) if isinstance(value, str) else value.decode()

@@ -24,7 +24,7 @@ from ...clients import payloads, secret_reference
 from ...clients.durations import Duration, signed_seconds, to_seconds
 from ...errors import BeginAgain, NonRetryable
 from ...wire.durable import CLEAN_UP_NAME, CUT_OFF, STEPS_MAX, MoveAnswer, StepView
-from ...wire.parsing.flags_encoded_as_whitespace import given
+from ...wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
 from . import asyncio_timeouts, cancel_handler_detection, saved_errors, stream_chunks
 from . import step_names as names
 from .asyncio_timeouts import Timer
@@ -220,7 +220,7 @@ class Function:
         key = names.key_of(name)
         if key in self.used and not self._is_refused:
             raise StepNameError(
-                f"two steps are named {names.shown(key)!r}: results are saved by name, so "
+                f"two steps are named {names.format_key(key)!r}: results are saved by name, so "
                 'make each name unique by including its item, as in ("mail", address)'
             )
         call = _Call(self, key, kind, kind != "step")
@@ -361,7 +361,7 @@ class Function:
         before = found.kind if found.kind in ("step", "sleep") else "wait"
         if before != kind:
             raise StepRefused(
-                f"{names.shown(key)!r} was the name of a {before} in an earlier attempt "
+                f"{names.format_key(key)!r} was the name of a {before} in an earlier attempt "
                 f"of this job, and is the name of a {kind} now: give the {kind} a name of "
                 "its own"
             )
@@ -477,7 +477,7 @@ class Function:
             if not is_final and context.failures < context.max_retries:
                 self._is_new = True
                 context.log(
-                    f"The clean-up step {names.shown(call.key)!r} runs because of a "
+                    f"The clean-up step {names.format_key(call.key)!r} runs because of a "
                     f"{type(error).__name__} outside steps. If the job is retried, the retry will "
                     "skip it and the steps that it has undone. To prevent that, raise "
                     "NonRetryable, or move the code that failed into a step."
@@ -813,7 +813,7 @@ class Function:
                 await self._clean_up_branches()
         await self._finish_steps(has_failed=error is not None, gives_up=gives_up)
         if (error is None or isinstance(error, BeginAgain)) and not gives_up():
-            await self._give_back(begins_again=error is not None)
+            await self._return_unconsumed(begins_again=error is not None)
 
     async def _clean_up_branches(self) -> None:
         """Cancels the remaining branches and gives them time to clean up. This is needed because
@@ -982,7 +982,7 @@ class Function:
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload
         (`BeginAgain`)."""
-        value = Raw(given(secret_reference.resolved_payload(payloads.encode(payload))))
+        value = Raw(mark_explicit_null(secret_reference.resolved_payload(payloads.encode(payload))))
         return await self.store.send_move(StepMove("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
@@ -1033,7 +1033,7 @@ class Function:
                 await self._context.wait_cancelled()
                 raise asyncio.CancelledError(answer.detail)
             raise StepRefused(
-                f"the cluster refused the step {names.shown(move.name)!r}: {answer.detail}"
+                f"the cluster refused the step {names.format_key(move.name)!r}: {answer.detail}"
             )
 
     async def _pause_after_refusal(self, move: StepMove) -> None:
@@ -1165,7 +1165,7 @@ class Function:
             step.is_idle = False
         if self.known >= STEPS_MAX:
             raise StepRefused(
-                f"Step {names.shown(step.key)!r} was not started, because a job has at "
+                f"Step {names.format_key(step.key)!r} was not started, because a job has at "
                 f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "
                 "with an empty history."
             )
@@ -1231,7 +1231,7 @@ class Function:
         for message_id in sorted(self._unclaimed - known):
             self.send_in_background(StepMove("give_back", wait=message_id))
 
-    async def _give_back(self, *, begins_again: bool) -> None:
+    async def _return_unconsumed(self, *, begins_again: bool) -> None:
         """Gives back the messages and events of cancelled waits. Messages that reached only
         cancelled receives become unread again, and such events are kept for the next round. No
         replay follows that could take them over, because the function has returned or begins
@@ -1433,7 +1433,8 @@ class Function:
             if key not in self._journal.saved:
                 raise StepRefused(
                     "the durable function cannot continue, because the cluster reported a "
-                    f"result for the wait {names.shown(key)!r} but no longer has a record of it"
+                    f"result for the wait {names.format_key(key)!r} but no longer has a "
+                    "record of it"
                 )
         call.result = found
         if self._has_concurrent_calls:

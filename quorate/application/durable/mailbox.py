@@ -122,7 +122,8 @@ def _text(value: Any, step: Name) -> Raw:
     text = text_of(value, key)
     if len(text) > VALUE_BYTES_MAX:
         raise StepRefused(
-            f"The value of {names.shown(key)!r} has {len(text):,} bytes, and {VALUE_BYTES_MAX:,} "
+            f"The value of {names.format_key(key)!r} has {len(text):,} bytes, and "
+            f"{VALUE_BYTES_MAX:,} "
             "are allowed. Store the data elsewhere and give its address."
         )
     return Raw(text)

@@ -41,7 +41,8 @@ class ReplayQueue:
         self._saved = saved
         self._began: list[tuple[int, bytes]] | None = None  # built on first use
         self._asked: list[tuple[float, int, asyncio.Future[None]]] = []
-        self._kept: dict[float, asyncio.Future[None]] = {}  # positions that `keeping` has reserved
+        # positions that `keeping` has reserved
+        self._reserved: dict[float, asyncio.Future[None]] = {}
         self._count = 0
         self._giving: asyncio.Task[None] | None = None
         self.is_giving = False  # Results are being delivered. Invariant: `_giving` is not None.
@@ -70,11 +71,11 @@ class ReplayQueue:
     @contextmanager
     def keeping(self, place: float) -> Iterator[None]:
         """Holds back later results during the block. The caller must call `turn` right after it."""
-        kept = self._kept[place] = asyncio.get_running_loop().create_future()
+        kept = self._reserved[place] = asyncio.get_running_loop().create_future()
         try:
             yield
         finally:
-            del self._kept[place]
+            del self._reserved[place]
             kept.set_result(None)
 
     async def over(self) -> None:
@@ -88,10 +89,10 @@ class ReplayQueue:
     def _advance(self) -> None:
         if self._giving is None:
             loop = asyncio.get_running_loop()
-            self._giving = loop.create_task(self._give(), context=Context())
+            self._giving = loop.create_task(self._deliver_in_order(), context=Context())
             self.is_giving = True
 
-    async def _give(self) -> None:
+    async def _deliver_in_order(self) -> None:
         try:
             while self._asked:
                 await loop_iterations(ITERATIONS)
@@ -101,8 +102,8 @@ class ReplayQueue:
                     await asyncio.sleep(0)
                 if self._unprompted:
                     await self._await_unprompted()
-                while (first := min(self._kept, default=math.inf)) < self._asked[0][0]:
-                    await asyncio.wait((self._kept[first],))
+                while (first := min(self._reserved, default=math.inf)) < self._asked[0][0]:
+                    await asyncio.wait((self._reserved[first],))
                 future = heappop(self._asked)[2]
                 if not future.done():
                     future.set_result(None)

@@ -86,7 +86,7 @@ def _saved(error: BaseException, saver: Saver) -> SavedError:
     raised = SavedError(type_name(error), _encodable(message), place_of(kind))
     raised.bases = [place_of(each) for each in kind.__mro__[1:] if _is_specific(each)]
     raised.notes = [_encodable(str(note)) for note in vars(error).get("__notes__", ())][:ERRORS_MAX]
-    saver.room -= len(msgspec.json.encode(raised))
+    saver.bytes_left -= len(msgspec.json.encode(raised))
     if _is_of_pydantic(kind):
         raised.arguments = [error.title]  # type: ignore[attr-defined]
         faults = error.errors()  # type: ignore[attr-defined]

@@ -60,7 +60,7 @@ def _is_name(name: object) -> bool:
     return bool(name)
 
 
-def shown(key: bytes) -> str:
+def format_key(key: bytes) -> str:
     """Formats a key for display, as in `mail / ann@example.org`."""
     return name_text(msgspec.json.decode(key))
 

@@ -36,7 +36,7 @@ def text_of(value: Any, key: bytes) -> bytes:
         return payloads.encode_result(value)
     except (TypeError, ValueError, QuorateError) as error:
         raise StepRefused(
-            f"step {names.shown(key)!r} returned {type(value).__name__}, which cannot be "
+            f"step {names.format_key(key)!r} returned {type(value).__name__}, which cannot be "
             f"saved as JSON ({error}): return only the data that later steps need"
         ) from error
 
@@ -46,7 +46,7 @@ def read_as(decode: payloads.Decoder, text: bytes, key: bytes) -> Any:
         return decode(text)
     except PayloadInvalid as error:
         name, message = (
-            names.shown(key),
+            names.format_key(key),
             str(error).removeprefix("the payload does not match its declared type: "),
         )
         raise StepRefused(

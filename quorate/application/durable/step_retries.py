@@ -78,11 +78,11 @@ class StepRetries(msgspec.Struct):
             most = self._context.max_retries
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
         if is_final or (is_counted and self._count > most):
-            saved = saved_errors.encode_error(error, names.shown(self._key))
+            saved = saved_errors.encode_error(error, names.format_key(self._key))
             return StepMove("failed", self._key, saved, began, self.seconds)
         message, kind = text_of(error), type_name(error)
         self._context.log(
-            f"step {names.shown(self._key)} "
+            f"step {names.format_key(self._key)} "
             + (f"failed, try {self._count}: {kind}: " if is_counted else "is postponed: ")
             + message
         )

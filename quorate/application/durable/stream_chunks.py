@@ -88,7 +88,7 @@ class ChunkBuffer:
         self._new: deque[_Item] = deque()
         self._is_notified = False
         self._put_bytes = self._taken_bytes = 0
-        self._kept: list[_Item] = []
+        self._retained: list[_Item] = []
         self._first = 1  # the number of the first kept chunk
         self._steps: set[bytes] = set()  # steps that have sent a chunk in this attempt
         self._news: list[asyncio.Future[None]] = []
@@ -146,15 +146,15 @@ class ChunkBuffer:
             self._steps.add(item.step)
             if is_first and self._attempt > 1 and item.text is not None:
                 # An earlier attempt may have sent chunks for this step. The cluster knows.
-                self._kept.append(_Item(item.step, None, item.end))
+                self._retained.append(_Item(item.step, None, item.end))
             masked = item.text if item.text is None else mask(item.text)
-            self._kept.append(item._replace(text=masked))
+            self._retained.append(item._replace(text=masked))
         self._cut()
 
     def _cut(self) -> None:
         """Drops old, acknowledged chunks. It drops many at once, because the list has to be
         moved."""
-        kept = self._kept
+        kept = self._retained
         if not kept or kept[-1].end - kept[0].end <= KEPT_BYTES:
             return
         keep_from = kept[-1].end - KEPT_BYTES * 15 // 16
@@ -165,12 +165,14 @@ class ChunkBuffer:
 
     def unsent(self) -> Iterator[Group]:
         """Yields the unsent chunks in groups, and marks them as sent."""
-        while (at := self.next_to_send - self._first) < len(self._kept):
+        while (at := self.next_to_send - self._first) < len(self._retained):
             group, size = (
-                Group(self.next_to_send, [], self._kept[at].step, self._kept[at].text is None),
+                Group(
+                    self.next_to_send, [], self._retained[at].step, self._retained[at].text is None
+                ),
                 0,
             )
-            for step, text, _ in self._kept[at : at + GROUP_BYTES // ITEM_BYTES]:
+            for step, text, _ in self._retained[at : at + GROUP_BYTES // ITEM_BYTES]:
                 if group.restarts:
                     break
                 if text is None or step != group.step or size > GROUP_BYTES:
@@ -187,7 +189,7 @@ class ChunkBuffer:
     @property
     def end(self) -> int:
         """The number after that of the last piece."""
-        return self._first + len(self._kept)
+        return self._first + len(self._retained)
 
     @property
     def oldest(self) -> int:
@@ -196,8 +198,8 @@ class ChunkBuffer:
 
     def took(self, number: int) -> None:
         """Records that the cluster has acknowledged the chunks up to `number`."""
-        if 0 <= number - self._first < len(self._kept):
-            self._taken_bytes = max(self._taken_bytes, self._kept[number - self._first].end)
+        if 0 <= number - self._first < len(self._retained):
+            self._taken_bytes = max(self._taken_bytes, self._retained[number - self._first].end)
         self._wake_waiters()
 
     def drop(self) -> None:
@@ -217,8 +219,8 @@ class ChunkBuffer:
             self._room.set()
 
     @property
-    def kept_bytes(self) -> int:
-        return self._kept[-1].end - self._kept[0].end if self._kept else 0
+    def retained_bytes(self) -> int:
+        return self._retained[-1].end - self._retained[0].end if self._retained else 0
 
 
 def void(context: Context, step: bytes) -> None:

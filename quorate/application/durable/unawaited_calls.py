@@ -40,10 +40,10 @@ class UnawaitedCalls:
             return
         calls.append(call)
         if len(calls) > self._prune_at:
-            self._calls = self._left()
+            self._calls = self._not_started()
             self._prune_at = 2 * len(self._calls) + PRUNE_AT
 
-    def _left(self) -> list[Call]:
+    def _not_started(self) -> list[Call]:
         """Returns the calls that have not started. A cancelled call is closed, so it is not
         included."""
         calls: list[Any] = self._calls
@@ -52,16 +52,16 @@ class UnawaitedCalls:
     def may_begin(self) -> bool:
         """Returns whether a call has yet to start, for example in a task that was only just
         created."""
-        return bool(self._left())
+        return bool(self._not_started())
 
     def check(self) -> None:
         """Raises NeverAwaited if the function has returned without awaiting a call."""
-        if not (left := self._left()):
+        if not (left := self._not_started()):
             return
         begin_soon = {task.get_coro() for task in asyncio.all_tasks()}
         if not (left := [call for call in left if call not in begin_soon]):
             return
-        call_text = _shown(left[0])
+        call_text = _format_call(left[0])
         for call in left:
             call.close()  # Avoids Python's own warning.
         raise NeverAwaited(
@@ -83,7 +83,7 @@ def cause_of(context: Context | None, error: BaseException) -> BaseException:
     return error
 
 
-def _shown(call: Any) -> str:
+def _format_call(call: Any) -> str:
     given = call.cr_frame.f_locals
     name = given.get("name") or given.get("question")
     return f"ctx.{call.__name__}({name!r}, ...)" if name else f"ctx.{call.__name__}()"

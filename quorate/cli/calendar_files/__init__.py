@@ -130,7 +130,7 @@ def _days_of(events: Iterable[Event], wanted: Wanted, notes: list[str]) -> dict[
         chosen = [event for event in chosen if event.is_whole]
         notes.append(
             f"left out {len(partial)} event(s) that cover only part of a day "
-            f"({_shown(event.label for event in partial)}): --part-days includes them"
+            f"({_format_names(event.label for event in partial)}): --part-days includes them"
         )
     labels: dict[date, dict[str, None]] = {}
     for event in chosen:
@@ -152,15 +152,18 @@ def _fits(event: Event, wanted: Wanted) -> bool:
 
 def _why_none(events: list[Event], wanted: Wanted) -> str:
     if wanted.category:
-        known = _shown(name for event in events for name in event.categories)
+        known = _format_names(name for event in events for name in event.categories)
         if not known:
             return f"--category {wanted.category}: the events of this file have no categories"
         message = f"no event of category {wanted.category!r}"
         return f"{message}{f' is named {wanted.only!r}' * bool(wanted.only)}: there are {known}"
-    return f"no event is named {wanted.only!r}: there are {_shown(each.label for each in events)}"
+    return (
+        f"no event is named {wanted.only!r}: there are "
+        f"{_format_names(each.label for each in events)}"
+    )
 
 
-def _shown(texts: Iterable[str]) -> str:
+def _format_names(texts: Iterable[str]) -> str:
     names = [*dict.fromkeys(text for text in texts if text)]
     return ", ".join(names[:SHOWN_MAX]) + ", ..." * (len(names) > SHOWN_MAX)
 

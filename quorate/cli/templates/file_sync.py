@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ...errors import QuorateError, Unavailable, ValidationError
-from ...wire.template_digest import content_of, digest_of, whole
+from ...wire.template_digest import content_of, digest_of, floats_to_ints
 from ...wire.templates import KINDS, TemplateContent
 from ..command_helpers import do_each
 from ..options import Commands, UsageError, leaf, option, with_client
@@ -473,7 +473,7 @@ def file_of(name: str) -> str:
 
 def text_of(name: str, content: bytes) -> str:
     """Formats a template as JSON with one value per line, for readable diffs."""
-    document = {"name": name, **whole(msgspec.json.decode(content))}
+    document = {"name": name, **floats_to_ints(msgspec.json.decode(content))}
     return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
 
 

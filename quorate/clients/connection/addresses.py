@@ -172,7 +172,7 @@ class Addresses:
                 self._avoided.pop(node, None)
 
     @_synchronized
-    def left(self, node: str, now: float, *, is_silent: bool) -> None:
+    def record_failure(self, node: str, now: float, *, is_silent: bool) -> None:
         """Records that `node` refused a request or, if `is_silent`, did not respond."""
         self._left_at[node] = now
         self._doubt_generation(now)

@@ -180,7 +180,7 @@ class _Follower:
         try:
             answer = await self._get(node, target_of("/v1/cluster/members", params), timeout)
         except NOT_SENT:
-            addresses.left(node, time.monotonic(), is_silent=True)
+            addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
         if "wait" in params and 400 <= answer.status < 500:
             self._can_hold = False  # Older nodes do not support this long poll.
@@ -224,4 +224,4 @@ class _Follower:
         if isinstance(view, dict) and view.get("node_id") == member_id:
             self._addresses.prove(member_id, url)
         else:
-            self._addresses.left(url, time.monotonic(), is_silent=True)
+            self._addresses.record_failure(url, time.monotonic(), is_silent=True)

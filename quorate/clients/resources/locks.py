@@ -106,7 +106,7 @@ class Lock:
         trace: TracebackType | None,
     ) -> None:
         self._leave()
-        self._sync_parts()[1].run(self._give_back())
+        self._sync_parts()[1].run(self._release())
         if self.is_lost and error is None:
             raise LockLost(self.name)
 
@@ -162,7 +162,7 @@ class Lock:
         trace: TracebackType | None,
     ) -> None:
         self._leave()
-        await self._give_back()
+        await self._release()
         if self.is_lost and kind is asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.uncancel() == 0:
@@ -179,7 +179,7 @@ class Lock:
         """Forgets the owner. `reset` would fail if the block ends in another context."""
         LOCK_OWNERS.set(tuple(owner for owner in LOCK_OWNERS.get() if owner != self._owner))
 
-    async def _give_back(self) -> None:
+    async def _release(self) -> None:
         if self._renewing is not None:
             self._renewing.cancel()
         if not self.is_lost:

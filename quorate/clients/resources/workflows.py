@@ -48,7 +48,7 @@ from ..large_payloads import LargePayloads
 from ..pagination import walk
 from ..response_types import read
 from ..submission_batching import is_about_trace
-from ..submission_telemetry_hooks import submitting, trace_here
+from ..submission_telemetry_hooks import current_traceparent, submission_telemetry
 from ..transport import Consistency, Response, Transport
 from ..wait_reports_for_deadlocks import detecting_deadlock
 from .base import Resource
@@ -111,8 +111,8 @@ class Workflows(Resource[WorkflowView]):
             body.key_ttl_seconds = to_seconds(key_ttl)
         if timeout is not None:
             body.timeout_seconds = to_seconds(timeout)
-        with submitting((JobRequest(name=name),)):
-            body.traceparent = trace_here() or None
+        with submission_telemetry((JobRequest(name=name),)):
+            body.traceparent = current_traceparent() or None
             response = await self._post(body)
         view = read(response.body, WorkflowView)
         if response.status == 200 and view.status in BAD and is_repeated():
@@ -275,7 +275,7 @@ def _held_back(view: WorkflowView) -> str:
 class Run:
     """A reference to a submitted workflow, with methods to wait for it and control it."""
 
-    __slots__ = ("_left", "_workflows", "id")
+    __slots__ = ("_pruned_response", "_workflows", "id")
 
     def __init__(
         self, workflows: Workflows, workflow_id: str, begun: WorkflowView | None = None
@@ -283,14 +283,14 @@ class Run:
         self._workflows = workflows
         self.id = workflow_id
         # The submission's response, if the cluster remembers only the workflow's key.
-        self._left = begun if begun is not None and begun.is_forgotten else None
+        self._pruned_response = begun if begun is not None and begun.is_forgotten else None
 
     def __repr__(self) -> str:
         return f"<Run of workflow {self.id}>"
 
     async def view(self) -> WorkflowView:
         """Fetches the workflow's current state."""
-        return self._left or await self._workflows.get(self.id)
+        return self._pruned_response or await self._workflows.get(self.id)
 
     async def cancel(self) -> WorkflowView:
         """Cancels the workflow's jobs and runs the undo (compensation) of its completed steps.
@@ -353,8 +353,8 @@ class Run:
                 ) from None
 
     async def _wait(self, timeout: Duration | None) -> WorkflowView:
-        if self._left is not None:
-            return self._left
+        if self._pruned_response is not None:
+            return self._pruned_response
         give_up_at = None if timeout is None else sync_async_bridge.now() + to_seconds(timeout)
         while True:
             left = WAIT_SECONDS if give_up_at is None else give_up_at - sync_async_bridge.now()

@@ -75,14 +75,14 @@ def _hidden(value: Any) -> Any:
     if isinstance(value, dict):
         found = {name: _hidden(each) for name, each in value.items() if name != "vars"}
         if isinstance(of_function := value.get("vars"), dict):
-            found["vars"] = {name: _shown(each) for name, each in of_function.items()}
+            found["vars"] = {name: _masked_value(each) for name, each in of_function.items()}
         return found
     if isinstance(value, list):
         return [_hidden(each) for each in value]
     return hide_in_text(value) if isinstance(value, str) else value
 
 
-def _shown(value: Any) -> Any:
+def _masked_value(value: Any) -> Any:
     """Returns `value`, or its masked `repr` if that contains a secret."""
     try:
         text = repr(value)

@@ -106,16 +106,16 @@ class Mask:
         if not self._secrets:
             return text
         value = msgspec.json.decode(text)
-        shown = self._shown(value)
+        shown = self._masked_value(value)
         return text if shown == value else msgspec.json.encode(shown)
 
-    def _shown(self, value: Any) -> Any:
+    def _masked_value(self, value: Any) -> Any:
         if isinstance(value, str):
             return self(value)
         if isinstance(value, dict):
-            return {self(name): self._shown(inner) for name, inner in value.items()}
+            return {self(name): self._masked_value(inner) for name, inner in value.items()}
         if isinstance(value, list):
-            return [self._shown(inner) for inner in value]
+            return [self._masked_value(inner) for inner in value]
         if isinstance(value, int | float) and any(self._found(str(value))):
             return HIDDEN
         return value

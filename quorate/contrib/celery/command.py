@@ -133,7 +133,9 @@ def main(argv: Sequence[str] | None = None, app: Celery | None = None) -> int:
         if args.scheduler:
             found.conf.beat_scheduler = args.scheduler
         if args.logfile:
-            log = os.open(shown_name(args.logfile), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+            log = os.open(
+                expand_node_name(args.logfile), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644
+            )
             os.dup2(log, sys.stderr.fileno())
         return _beat(args, spec, found) if args.command == "beat" else _worker(args, spec, found)
     except ImproperlyConfigured as error:
@@ -207,11 +209,11 @@ def _worker(args: Any, spec: str, app: Celery) -> int:
         args.queues = ",".join([*queues_of(app), *sorted(native - {*queues_of(app)})])
     command += ["--queues", args.queues]
     if args.hostname:
-        command += ["--name", shown_name(args.hostname)]
+        command += ["--name", expand_node_name(args.hostname)]
     return run_command(command)
 
 
-def shown_name(pattern: str) -> str:
+def expand_node_name(pattern: str) -> str:
     """Expands Celery's placeholders: `%h` is the host name, `%n` and `%d` are its parts."""
     host = os.uname().nodename
     name, _, domain = host.partition(".")

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from .app.task import Task
 
 
-def run_here(
+def run_eagerly(
     task: Task, args: Any, kwargs: Mapping[str, Any], options: Mapping[str, Any], throws: bool
 ) -> EagerResult:
     """Runs one task with its retries and callbacks."""
@@ -84,7 +84,7 @@ def _run_plan(plan: plans.Plan, throws: bool) -> Any:
             members = [_run_plan(plans.steps_of(member), throws) for member in step.tasks]
             result = GroupResult(step.id or uuid(), members, app=step.app)
         else:
-            result = run_here(step.type, step.args, step.kwargs, step.options, throws)
+            result = run_eagerly(step.type, step.args, step.kwargs, step.options, throws)
         result.parent, last = last, result
         if isinstance(result, EagerResult) and result.state in (states.IGNORED, states.REJECTED):
             break

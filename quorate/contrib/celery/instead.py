@@ -60,7 +60,7 @@ class _Instead(MetaPathFinder, Loader):
         module.__spec__ = self._specs.pop(module.__spec__.name)
 
 
-class _Gone(MetaPathFinder):
+class _UnsupportedAppFinder(MetaPathFinder):
     """Refuses to import the apps in GONE, which would otherwise fail with an obscure error."""
 
     def find_spec(
@@ -79,6 +79,6 @@ if NAME in sys.modules and sys.modules[NAME].__name__ == NAME:
     )
 if not any(isinstance(finder, _Instead) for finder in sys.meta_path):
     sys.meta_path.insert(0, _Instead(NAME, "quorate.celery"))
-    sys.meta_path.insert(0, _Gone())
+    sys.meta_path.insert(0, _UnsupportedAppFinder())
     if find_spec("kombu") is None:
         sys.meta_path.insert(0, _Instead("kombu", "quorate.contrib.celery.kombu"))

@@ -297,7 +297,9 @@ class ResultSet(ResultBase):
             wait_for_all([each._lookup for each in self._single()], countdown)
         try:
             for each in self.results:
-                values.append(each.get(countdown.left(), propagate=propagate, callback=callback))
+                values.append(
+                    each.get(countdown.remaining(), propagate=propagate, callback=callback)
+                )
         except ChordError as error:
             raised = self._error_to_raise(error)
             raise raised from raised.__cause__

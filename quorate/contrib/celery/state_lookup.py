@@ -39,11 +39,11 @@ class Countdown:
     def __init__(self, seconds: float | None) -> None:
         self._until = None if seconds is None else time.monotonic() + seconds
 
-    def left(self) -> float | None:
+    def remaining(self) -> float | None:
         return None if self._until is None else max(self._until - time.monotonic(), 0.0)
 
     def is_over(self) -> bool:
-        return self.left() == 0.0
+        return self.remaining() == 0.0
 
 
 class ObservedState(msgspec.Struct):
@@ -128,12 +128,12 @@ class Lookup:
         job = None
         if self._job_id is not None:
             with suppress(ResultTimeout, NotFound):
-                job = await client.handle(self._job_id).wait(countdown.left())
+                job = await client.handle(self._job_id).wait(countdown.remaining())
         while True:
             job = job or await self._find()
             if job is not None and not job.finished and job.name != STATE:
                 try:
-                    job = await client.handle(job.job_id).wait(countdown.left())
+                    job = await client.handle(job.job_id).wait(countdown.remaining())
                 except ResultTimeout:
                     return None
                 except NotFound:
@@ -144,7 +144,7 @@ class Lookup:
                 return seen
             if countdown.is_over():
                 return None
-            job, left = None, countdown.left()
+            job, left = None, countdown.remaining()
             await LoopThread.pause(pause if left is None else min(pause, left))
             pause = min(pause * 1.3, LONGEST_PAUSE_SECONDS)
 

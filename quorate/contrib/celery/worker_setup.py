@@ -36,7 +36,7 @@ class CeleryScheduler(FrameworkScheduler):
     def __init__(self, celery: Celery) -> None:
         self.celery = celery
         self.lifecycle = Lifecycle(celery)
-        self.home = ""  # the module in which pool processes find the application
+        self.app_module = ""  # the module in which pool processes find the application
         self.is_equipped = False
         self.celery_tasks: set[str] = set()  # the names of the tasks that are not native
         # A pytest fixture uses the application while the base class is still being initialised.
@@ -47,8 +47,8 @@ class CeleryScheduler(FrameworkScheduler):
         self.celery.finalize()
         for name, task in [*self.celery.tasks.items()]:
             if name not in self.celery_tasks:
-                self.home = self.home or place_of(self.celery)[0]
-                _add(self, task, self.home)
+                self.app_module = self.app_module or place_of(self.celery)[0]
+                _add(self, task, self.app_module)
                 self.celery_tasks.add(name)
 
     def prepare_worker(self, flags: WorkerFlags) -> bool:
@@ -76,7 +76,7 @@ def equip(app: Celery, module: str) -> Scheduler:
         )
     if scheduler.is_equipped:
         return scheduler
-    scheduler.home = scheduler.home or module
+    scheduler.app_module = scheduler.app_module or module
     app.finalize()
     run_django_checks()
     scheduler.load_tasks()
@@ -147,7 +147,7 @@ def _add_revoked_task(scheduler: CeleryScheduler) -> None:
     def run(job: EndedJob) -> None:
         task_revoked_signal.announce(scheduler.celery, job)
 
-    run.__module__, run.__doc__ = scheduler.home, "Sends Celery's signal task_revoked."
+    run.__module__, run.__doc__ = scheduler.app_module, "Sends Celery's signal task_revoked."
     scheduler.task(task_revoked_signal.NAME, queue=scheduler.celery.conf.task_default_queue)(run)
 
 

@@ -92,7 +92,7 @@ def _entry(state: Mapping[str, Any], namesakes: set[str]) -> Entry:
     name, line = str(state["id"]), line_of(state)
     name, text = "" if _UNNAMED.fullmatch(name) else name, str(state["func"])
     try:
-        text += f" {_shown(state['trigger'])}"
+        text += f" {_format_trigger(state['trigger'])}"
         if len(namesakes) > 1:
             raise UnsupportedEntry(
                 f"the functions {' and '.join(sorted(namesakes))} would both be the task "
@@ -121,7 +121,7 @@ def _notes(state: Mapping[str, Any], body: Mapping[str, Any]) -> list[str]:
     return notes
 
 
-def _shown(trigger: Any) -> str:
+def _format_trigger(trigger: Any) -> str:
     """Returns the trigger as its author wrote it."""
     state = fields(trigger)
     if kind(trigger) == "CronTrigger":

@@ -67,7 +67,7 @@ def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
                 entries.append(_planned(job, children, timezone))
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             why = f"the job has no {error}" if isinstance(error, KeyError) else str(error)
-            entries.append(Refused(line=line_of(job), text=_shown(job), name=name, why=why))
+            entries.append(Refused(line=line_of(job), text=_describe_job(job), name=name, why=why))
     return entries
 
 
@@ -79,7 +79,7 @@ def _is_in_cycle(name: str, parents: Mapping[str, str]) -> bool:
     return name in seen
 
 
-def _shown(job: Mapping[str, Any]) -> str:
+def _describe_job(job: Mapping[str, Any]) -> str:
     config = job.get("executor_config")
     config = config if isinstance(config, dict) else {}
     what = config.get("command") or config.get("url") or job.get("executor")
@@ -111,7 +111,7 @@ def _planned(
     if owner := job.get("owner_email"):
         assumptions.append(f"{owner} gets no mail: --notify CHANNEL creates an alert for failures")
     return Planned(
-        line=line_of(job), text=_shown(job), name=str(job["name"]), body=body,
+        line=line_of(job), text=_describe_job(job), name=str(job["name"]), body=body,
         assumptions=assumptions,
         mails=bool(owner),
     )  # fmt: skip

@@ -50,7 +50,7 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
     is_mixed = len({_namespace(value) for _, value in scheduled}) > 1
     entries: list[Entry] = []
     for line, value in scheduled:
-        text, name, assumptions = _shown(value), _name(value), list[str]()
+        text, name, assumptions = _describe_object(value), _name(value), list[str]()
         try:
             body = _body(value, timezone, assumptions)
             pod = value["spec"]["jobTemplate"]["spec"]["template"]["spec"]
@@ -117,7 +117,7 @@ def _namespace(value: Mapping[str, Any]) -> str:
     return _metadata(value, "namespace") or "default"
 
 
-def _shown(value: Mapping[str, Any]) -> str:
+def _describe_object(value: Mapping[str, Any]) -> str:
     spec = value.get("spec")
     when = spec.get("schedule") if isinstance(spec, dict) else None
     return f"{value['kind']} {_name(value)}: {when}"

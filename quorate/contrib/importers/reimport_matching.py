@@ -78,7 +78,7 @@ def has_left(view: ScheduleView) -> bool:
     return view.paused and (view.note or "").startswith(LEFT)
 
 
-def is_gone(step: Step) -> bool:
+def was_reported_removed(step: Step) -> bool:
     """Returns whether an earlier import has already reported that the entry was removed."""
     return step.does == "pause" and step.before is not None and has_left(step.before)
 
@@ -198,7 +198,9 @@ def _matched(
     return found
 
 
-def _left(found: Mapping[int, ScheduleView], pool: Iterable[ScheduleView]) -> list[ScheduleView]:
+def _unmatched(
+    found: Mapping[int, ScheduleView], pool: Iterable[ScheduleView]
+) -> list[ScheduleView]:
     taken = {view.schedule_id for view in found.values()}
     return [view for view in pool if view.schedule_id not in taken]
 
@@ -224,7 +226,7 @@ def _match_names(
 ) -> None:
     by_name = {
         name_part(tag): view
-        for view in _left(found, pool)
+        for view in _unmatched(found, pool)
         for tag in view.tags
         if tag.startswith(CONTENT)
     }
@@ -252,7 +254,7 @@ def _match_lines(
     if not lines:
         return
     views: dict[Any, list[ScheduleView]] = {}
-    for view in _left(found, pool):
+    for view in _unmatched(found, pool):
         views.setdefault(key(_fields(view)), []).append(view)
     for value, places in lines.items():
         same = views.get(value, [])

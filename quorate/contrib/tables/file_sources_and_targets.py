@@ -104,8 +104,8 @@ class TargetFile:
         connection = duckdb().connect(str(self._folder / "rows.duckdb"))
         self._store = _CSVStore(connection) if self.is_csv else DuckDBStore(connection)
         self.table = Target(self._store, TABLE, "", ())
-        self.table.shown = self._path.name
-        self.table.rejects_shown = f"the file {self._path.name}{REJECTS}"
+        self.table.label = self._path.name
+        self.table.rejects_label = f"the file {self._path.name}{REJECTS}"
 
     def fill(self, reader: Reader, store: Store, place: Place) -> int | None:
         """Let a DuckDB source export its rows itself, which is many times faster than Python."""

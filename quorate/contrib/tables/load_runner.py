@@ -58,7 +58,7 @@ class Load:
         progress = self._target.take_over(source, self._order.by)
         if progress.cursor:
             self._place = incremental_cursors.decode(progress.cursor)
-            self._log(f"Resuming after {self._shown_place()}")
+            self._log(f"Resuming after {self._format_position()}")
         return progress
 
     def retry_rejected(self, rows: Rows) -> None:
@@ -77,7 +77,7 @@ class Load:
         if missing:
             self._warn(
                 f"{missing:,} rejected rows were not retried, because they are no longer in the "
-                f"source. Delete them from {self._target.rejects_shown} if you do not need them."
+                f"source. Delete them from {self._target.rejects_label} if you do not need them."
             )
         if unknown := locators.count(None):
             self._warn(
@@ -109,7 +109,7 @@ class Load:
         rows.finish()
         if self._rejected and not self._written and not self._order.by:
             raise LoadRefused(
-                f"All {self._rejected:,} rows were rejected, so {self._target.shown} was not "
+                f"All {self._rejected:,} rows were rejected, so {self._target.label} was not "
                 f"replaced. The first reason was: {self._reason}"
             )
         self._report_end(earlier)
@@ -148,7 +148,7 @@ class Load:
             reason = f" The first reason was: {self._reason}" if self._reason else ""
             self._warn(
                 f"{count:,} {'row was' if count == 1 else 'rows were'} rejected and not loaded "
-                f"into {self._target.shown}. See {self._target.rejects_shown}, fix the cause, and "
+                f"into {self._target.label}. See {self._target.rejects_label}, fix the cause, and "
                 f"run the load {again}.{reason}"
             )
 
@@ -163,7 +163,7 @@ class Load:
             # A worker that is shutting down then hands the job back without counting a failure.
             raise ThreadStopped
 
-    def _shown_place(self) -> str:
+    def _format_position(self) -> str:
         return ", ".join(
             f"{name} {value}" for name, value in zip(self._order.by, self._place, strict=False)
         )

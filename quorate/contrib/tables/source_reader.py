@@ -63,7 +63,7 @@ class Reader:
         # Conditions and ORDER BY name the columns of `r`, not the expressions that read them.
         self.select = f"SELECT {expressions} FROM {relation} AS r"
         # For DuckDB to copy rows by itself, without converting them to Python values.
-        self.whole = f"SELECT * FROM {relation} AS r"
+        self.select_all = f"SELECT * FROM {relation} AS r"
         self.needs_json = any(column.kind.name == "nested" for column in read)
         self.columns = [
             column._replace(kind=_PORTABLE.get(column.kind.name, column.kind)) for column in read

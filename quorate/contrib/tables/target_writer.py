@@ -72,8 +72,8 @@ class Target:
         self._source = ""
         self.columns: list[Column] = []  # the columns that this load writes
         self.table = self  # `TargetFile` has the same attribute.
-        self.shown = self._own
-        self.rejects_shown = f"the table {REJECTED}"
+        self.label = self._own
+        self.rejects_label = f"the table {REJECTED}"
         self._key_places: list[int] = []
         self._merging: list[str] = []
 
@@ -252,12 +252,12 @@ class Target:
             if seen.setdefault(stored, name) != name:
                 raise LoadRefused(
                     f"The columns {seen[stored]!r} and {name!r} would both be loaded into the "
-                    f"column {column.name!r} of {self.shown}. Rename one of them."
+                    f"column {column.name!r} of {self.label}. Rename one of them."
                 )
             how = generated.get(column.name)
             if how == "computed" or (how and self._key and name not in self._key):
                 raise LoadRefused(
-                    f"The database generates the column {column.name!r} of {self.shown} and does "
+                    f"The database generates the column {column.name!r} of {self.label} and does "
                     "not let this load write it. Leave the column out with a Query or a transform."
                 )
 
@@ -276,7 +276,7 @@ class Target:
         for column in columns:
             if column.name not in {each.name for each in there}:
                 name = quoted(column.name)
-                logger.info("Adding the column %s %s to %s.", name, column.type, self.shown)
+                logger.info("Adding the column %s %s to %s.", name, column.type, self.label)
                 self.store.do(f"ALTER TABLE {table} ADD COLUMN {name} {column.type}")
 
     # -- rows ------------------------------------------------------------------------------------
@@ -423,7 +423,7 @@ class Target:
         def insert() -> int:
             self.store.begin()
             self._hold(None)
-            count = self.store.do(f"INSERT INTO {self._table} ({names}) {reader.whole}")
+            count = self.store.do(f"INSERT INTO {self._table} ({names}) {reader.select_all}")
             self.store.commit()
             return count
 

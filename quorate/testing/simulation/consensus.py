@@ -79,7 +79,7 @@ class SimConsensus:
         ledger.members[self.node_id] = self
         if self.node_id not in ledger.isolated:
             self.learn(ledger.rng.uniform(0.0, 0.05))
-            self.hear_leader(ledger.rng.uniform(0.0, 0.1))
+            self.announce_leader(ledger.rng.uniform(0.0, 0.1))
         if ledger.leader is None or not ledger.is_effective(ledger.leader):
             ledger.want_election()
         else:
@@ -193,7 +193,7 @@ class SimConsensus:
         self._ledger.appended(self)
         self.learn(0.0)
 
-    def hear_leader(self, delay_s: float) -> None:
+    def announce_leader(self, delay_s: float) -> None:
         """Delivers the current term and leader to this member after `delay_s`."""
         self._later(delay_s, self._on_leader_contact)
 
@@ -207,9 +207,9 @@ class SimConsensus:
 
     def lost_quorum(self, believes_s: float) -> None:
         """Makes a partitioned member notice, after `believes_s`, that it has lost the quorum."""
-        self._later(believes_s, self._doubt)
+        self._later(believes_s, self._check_quorum)
 
-    def _doubt(self) -> None:
+    def _check_quorum(self) -> None:
         cut_off = self.node_id in self._ledger.isolated or not self._ledger.has_quorum()
         if self.alive and cut_off:
             self._follow(self.term, None)

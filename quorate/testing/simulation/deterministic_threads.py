@@ -53,7 +53,7 @@ class ThreadScheduler:
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
-        self.home = threading.get_ident()
+        self.main_thread_id = threading.get_ident()
         self.threads: dict[int, None] = {}  # The ids of the threads that take turns with the loop.
         # Returns True to abandon the thread.
         self.on_wait: Callable[[float], bool] = lambda real_s: False
@@ -64,11 +64,11 @@ class ThreadScheduler:
         self._back.acquire()
         self._resting: dict[TurnLock, None] = {}
 
-    def is_here(self) -> bool:
+    def is_simulated_thread(self) -> bool:
         """Returns whether the calling thread belongs to the simulation. Other threads, such as a
         library's periodic reporter, run in real time."""
         ident = threading.get_ident()
-        return ident == self.home or ident in self.threads
+        return ident == self.main_thread_id or ident in self.threads
 
     def is_stepped(self) -> bool:
         return threading.get_ident() in self.threads

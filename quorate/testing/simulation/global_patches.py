@@ -63,19 +63,19 @@ def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) 
         stepped_threads(stack, turns)
         replace(
             stack, calls_from_sync_functions, "SimpleQueue",
-            lambda: SteppedQueue(turns) if turns.is_here() else SimpleQueue(),
+            lambda: SteppedQueue(turns) if turns.is_simulated_thread() else SimpleQueue(),
         )  # fmt: skip
         isolate_clients(stack, turns.loop)
         known_sessions(stack)
         connect = socket.socket.connect
 
         def refuse(sock: socket.socket, address: Any) -> None:
-            if sock.family in (socket.AF_INET, socket.AF_INET6) and turns.is_here():
+            if sock.family in (socket.AF_INET, socket.AF_INET6) and turns.is_simulated_thread():
                 raise NoNetwork(*address[:2])
             connect(sock, address)
 
         replace(stack, socket.socket, "connect", refuse)
-        replace(stack, Transport, "_ask", _refuse_outside_requests(turns))
+        replace(stack, Transport, "_send_once", _refuse_outside_requests(turns))
         yield
 
 
@@ -86,7 +86,7 @@ def _seed_randomness(stack: ExitStack, scheduler: ThreadScheduler, seed: int) ->
     entropy, drawn = os.urandom, random.Random(f"entropy {seed}")
 
     def urandom(size: int, /) -> bytes:
-        return drawn.randbytes(size) if scheduler.is_here() else entropy(size)
+        return drawn.randbytes(size) if scheduler.is_simulated_thread() else entropy(size)
 
     replace(stack, os, "urandom", urandom)
     replace(stack, random, "_urandom", urandom)
@@ -95,11 +95,11 @@ def _seed_randomness(stack: ExitStack, scheduler: ThreadScheduler, seed: int) ->
 def _refuse_outside_requests(scheduler: ThreadScheduler) -> Callable[..., Any]:
     """Makes a request to a node outside the simulation fail at once. The client would otherwise
     retry as it does during an outage."""
-    ask = Transport._ask
+    ask = Transport._send_once
 
     async def checked_ask(self: Transport, node: str, *args: Any, **options: Any) -> Any:
         outcome = await ask(self, node, *args, **options)
-        is_own = f"//{NODES}" in node or not scheduler.is_here()
+        is_own = f"//{NODES}" in node or not scheduler.is_simulated_thread()
         if not is_own and NO_NETWORK in str(getattr(outcome, "error", "")):
             raise NonRetryable(ELSEWHERE.format(node))
         return outcome

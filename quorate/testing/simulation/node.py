@@ -123,7 +123,7 @@ class LedgerStorage(Storage):
     async def start(self) -> None:
         self.node.registry._verdicts._rng.seed(self.rng.random())
         await self.consensus.start()
-        self.node.history_recorder.settle()
+        self.node.history_recorder.resume_after_snapshot()
         await self.node.serving.start()
 
     def crash(self) -> None:
@@ -241,7 +241,7 @@ class SimulatedNode(Node, Generic[S]):
         job."""
         due_ms = self.raft.state.timers.wheel.next_due_ms()
         ahead_s = NEVER if due_ms is None else (due_ms - self.clock.now_ms()) / 1000
-        opening = self.dispatcher._opening
+        opening = self.dispatcher._wake_timer
         if opening is not None and not opening.cancelled():
             ahead_s = min(ahead_s, opening.when() - self.cluster.loop.clock.awake_s)
         return ahead_s
@@ -257,7 +257,7 @@ class SimulatedNode(Node, Generic[S]):
                 if isinstance(actor, Timekeeper) and actor._active:
                     actor._cancel_call()
                     actor._due()
-        if self.dispatcher._opening is not None:
+        if self.dispatcher._wake_timer is not None:
             self.dispatcher.wake()
 
 

@@ -91,7 +91,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
 
     def handles(self) -> list[asyncio.Handle]:
         """Returns all scheduled callbacks, both ready ones and timers."""
-        timers = (*self.clock.awake.left(), *self.clock.lived.left())
+        timers = (*self.clock.awake.pending(), *self.clock.lived.pending())
         return [*self._ready, *(handle for _, handle in timers)]
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
@@ -172,7 +172,7 @@ class Timers:
         while heap and heap[0][0] <= until_s:
             ready.append(heapq.heappop(heap)[2])
 
-    def left(self) -> list[tuple[float, asyncio.TimerHandle]]:
+    def pending(self) -> list[tuple[float, asyncio.TimerHandle]]:
         return [(when, each) for when, _, each in sorted(self._heap) if not each._cancelled]
 
 
@@ -269,7 +269,7 @@ def end(loop: SimulatedLoop) -> None:
     clock, (older, known._debug) = loop.clock, loop.before
     loop.set_task_factory(None)
     loop.__class__ = asyncio.SelectorEventLoop  # type: ignore[assignment]
-    for when, handle in (*clock.awake.left(), *clock.lived.left()):
+    for when, handle in (*clock.awake.pending(), *clock.lived.pending()):
         if handle in older:
             handle._when = loop.time() + when - clock.awake_s  # type: ignore[attr-defined]
             heapq.heappush(known._scheduled, handle)

@@ -72,7 +72,7 @@ def _patched(
 ) -> Callable[..., Any]:
     @wraps(real)
     def call(*args: Any) -> Any:
-        return virtual(*args) if scheduler.is_here() else real(*args)
+        return virtual(*args) if scheduler.is_simulated_thread() else real(*args)
 
     return call
 
@@ -101,12 +101,12 @@ def _replace_now(stack: ExitStack, scheduler: ThreadScheduler, now_s: Callable[[
     real_now, real_utcnow = table["now"], table["utcnow"]
 
     def now(cls: type[datetime], tz: tzinfo | None = None) -> Any:
-        if scheduler.is_here():
+        if scheduler.is_simulated_thread():
             return cls.fromtimestamp(now_s(), tz)
         return real_now.__get__(None, cls)(tz)
 
     def utcnow(cls: type[datetime]) -> Any:
-        if scheduler.is_here():
+        if scheduler.is_simulated_thread():
             return cls.fromtimestamp(now_s(), UTC).replace(tzinfo=None)
         return real_utcnow.__get__(None, cls)()
 

@@ -144,11 +144,11 @@ class Ledger:
         if old is not None and old is not winner and old.alive:
             old.deposed = True
             if old.node_id not in self.isolated:
-                old.hear_leader(self.rng.uniform(0.0, 0.05))
+                old.announce_leader(self.rng.uniform(0.0, 0.05))
         winner.lead(self.term, survivors)
         for member in self.connected():
             if member not in (winner, old):
-                member.hear_leader(self.rng.uniform(0.0, 0.05))
+                member.announce_leader(self.rng.uniform(0.0, 0.05))
         return True
 
     def _survivors(self) -> list[bytes]:
@@ -181,14 +181,14 @@ class Ledger:
         self.isolated.discard(node_id)
         leader = self.leader
         for member in self.connected():
-            member.hear_leader(self.rng.uniform(0.0, 0.1))
+            member.announce_leader(self.rng.uniform(0.0, 0.1))
             member.learn(self.rng.uniform(0.0, 0.2))
         if leader is None or not self.is_effective(leader):
             self.want_election()
         else:
             self.appended(leader)
 
-    def mend(self) -> None:
+    def clear_faults(self) -> None:
         """Ends all injected delays, refusals and lost responses."""
         self.stalled_until_s = self.refusing_until_s = self.forgetting_until_s = 0.0
         self.slow_disks_until_s = 0.0

@@ -122,7 +122,7 @@ class StallDetector:
         if clock.leapt_s < self._next_check_s:
             return
         self._next_check_s = clock.leapt_s + YEARS_S
-        timed = {id(each) for _, timer in clock.lived.left() for each in timer._args or ()}
+        timed = {id(each) for _, timer in clock.lived.pending() for each in timer._args or ()}
         waiters = {
             id(task): task._fut_waiter  # type: ignore[attr-defined]
             for task in (self._test, *clock.of_test)
@@ -159,7 +159,7 @@ class StallDetector:
 
     def _watch(self) -> None:
         """Watches from a separate thread for async code that blocks the event loop."""
-        clock, home = self._loop.clock, self._thread_scheduler.home
+        clock, home = self._loop.clock, self._thread_scheduler.main_thread_id
         turns, waited_s, cpu_s = -1, 0.0, 0.0
         while not self._ended.wait(1.0):
             if clock.turns != turns or self._thread_scheduler.is_waiting:

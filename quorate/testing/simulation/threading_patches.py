@@ -47,7 +47,7 @@ def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Call
     """Wraps `Condition.wait`, on which Event, Queue, Semaphore and Future are built."""
 
     def wait(self: Any, timeout: float | None = None) -> bool:
-        if not scheduler.is_here():
+        if not scheduler.is_simulated_thread():
             return real(self, timeout)
         if not scheduler.is_stepped():
             if real(self, BLOCKED_S if timeout is None else min(timeout, BLOCKED_S)):
@@ -88,7 +88,7 @@ def _stepped_start(
     ended: WeakKeyDictionary[Thread, threading.Event],
 ) -> Callable[..., None]:
     def start(self: Thread) -> None:
-        if not scheduler.is_here() or not _joins_simulation(self):
+        if not scheduler.is_simulated_thread() or not _joins_simulation(self):
             _outside(scheduler, partial(real, self))
             return
         run, baton, over = self.run, scheduler.new_thread(), threading.Event()
@@ -147,7 +147,7 @@ def _stepped_join(
 ) -> Callable[..., None]:
     def join(self: Thread, timeout: float | None = None) -> None:
         over = ended.get(self)
-        if over is None or not scheduler.is_here() or over.wait(timeout):
+        if over is None or not scheduler.is_simulated_thread() or over.wait(timeout):
             real(self, timeout)
 
     return join
@@ -167,12 +167,12 @@ class Calls:
             self._pool = pool._initializer, pool._initargs
         self._free = pool._max_workers
         self._waiting: deque[Call] = deque()
-        self.left: set[concurrent.futures.Future[Any]] = set()
+        self.pending: set[concurrent.futures.Future[Any]] = set()
 
     def add(self, call: Callable[[], Any]) -> concurrent.futures.Future[Any]:
         future: concurrent.futures.Future[Any] = concurrent.futures.Future()
-        self.left.add(future)
-        future.add_done_callback(self.left.discard)
+        self.pending.add(future)
+        future.add_done_callback(self.pending.discard)
         self._waiting.append((future, call, PROCESS.get()))
         if self._free:
             self._free -= 1
@@ -215,7 +215,7 @@ def _stepped_submit(
     scheduler: ThreadScheduler, real: Callable[..., Any], pools: WeakKeyDictionary[Pool, Calls]
 ) -> Callable[..., Any]:
     def submit(self: Pool, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not scheduler.is_here():
+        if not scheduler.is_simulated_thread():
             return real(self, fn, *args, **kwargs)
         if self._shutdown:
             raise RuntimeError("cannot schedule new futures after shutdown")
@@ -230,7 +230,7 @@ def _stepped_shutdown(
     scheduler: ThreadScheduler, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
 ) -> Callable[..., None]:
     def shutdown(self: Pool, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        left = [*pools[self].left] if self in pools and scheduler.is_here() else []
+        left = [*pools[self].pending] if self in pools and scheduler.is_simulated_thread() else []
         if cancel_futures:
             for future in left:
                 future.cancel()

@@ -99,7 +99,7 @@ class World:
     async def settle(self, timeout: Duration = "365d") -> None:
         """Runs until no job is running or waiting. Raises TimeoutError after `timeout`."""
         until, pause_s = self._loop.time() + to_seconds(timeout), 0.1
-        while left := self._left():
+        while left := self._live_job_count():
             if self._loop.time() > until:
                 raise TimeoutError(
                     f"the simulation timed out: {left} jobs have not ended by "
@@ -108,7 +108,7 @@ class World:
             await asyncio.sleep(pause_s)
             pause_s = min(pause_s * 1.5, PAUSE_S_MAX)
 
-    def _left(self) -> int:
+    def _live_job_count(self) -> int:
         leader = self.cluster.leader()
         return 1 if leader is None else len(leader.raft.state.tables.jobs)
 
@@ -175,7 +175,7 @@ class World:
 
     def observe(self, effects: Effects) -> None:
         for job in effects.jobs_assigned:
-            self.tell(f"{job.kind.spec.name} {job.id} begins, attempt {job.attempt}")
+            self.tell(f"{job.spec_row.spec.name} {job.id} begins, attempt {job.attempt}")
         for finished in effects.jobs_finished:
             past = _past(finished)
             self.jobs.append(past)
@@ -207,14 +207,14 @@ def _past(finished: Finished) -> PastJob:
     raw, _ = split_origin(job.payload)
     return PastJob(
         id=str(job.id),
-        name=job.kind.spec.name,
+        name=job.spec_row.spec.name,
         payload=msgspec.json.decode(raw) if raw else None,
         status=lifecycle.STATUS[job.state],
         output=msgspec.json.decode(finished.output) if finished.output else None,
         attempt=job.attempt,
         error_type=finished.error_type,
         error_message=finished.error_message,
-        queue=job.kind.spec.queue,
+        queue=job.spec_row.spec.queue,
         schedule_id=extra.schedule_id if extra is not None else "",
         finished_at=datetime.fromtimestamp(finished.finished_ms / 1000, UTC),
     )

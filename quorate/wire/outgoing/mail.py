@@ -65,7 +65,7 @@ class Delivery:
         self.taken = [each for each in receivers if each in taken]
         self._at = server
         self._sender = sender
-        self._left = [each for each in receivers if each not in taken]
+        self._remaining = [each for each in receivers if each not in taken]
         self._mail = mail
         self._rules = rules
         self._line: socket.socket | None = None
@@ -128,7 +128,7 @@ class Delivery:
         self._line = line
         try:
             line.settimeout(ANSWER_SECONDS)
-            host, is_here = self._at.host, _is_here(line)
+            host, is_here = self._at.host, _is_local(line)
             if self._at.is_safe:
                 self._line = line = _context(is_here).wrap_socket(line, server_hostname=host)
             return _Server(host, line, is_safe=self._at.is_safe, is_here=is_here)
@@ -142,7 +142,7 @@ class Delivery:
         if code not in TAKEN:
             raise smtplib.SMTPResponseException(code, reply)
         refused, accepted = {}, []
-        for receiver in self._left:
+        for receiver in self._remaining:
             code, reply = server.rcpt(receiver)
             if code in TAKEN:
                 accepted.append(receiver)
@@ -177,7 +177,7 @@ def _addresses(host: str, port: int, rules: AddressRules) -> list[str]:
     return allowed
 
 
-def _is_here(line: socket.socket) -> bool:
+def _is_local(line: socket.socket) -> bool:
     """Returns whether the socket is connected to this machine, and so cannot be intercepted."""
     own, other = line.getsockname()[0], line.getpeername()[0]
     return bool(own == other) or other.startswith("127.")
@@ -214,7 +214,7 @@ class _Server(smtplib.SMTP):
     def __init__(self, host: str, line: socket.socket, *, is_safe: bool, is_here: bool) -> None:
         super().__init__(timeout=ANSWER_SECONDS)
         self._host = host  # The name for certificate verification.
-        self._is_safe, self._is_here = is_safe, is_here
+        self._is_safe, self._is_local = is_safe, is_here
         self.sock, self.file = line, None
         code, reply = self.getreply()
         if code != 220:
@@ -223,11 +223,11 @@ class _Server(smtplib.SMTP):
 
     def sign_on(self, user: str, password: str) -> None:
         if not self._is_safe and self.has_extn("starttls"):
-            self.starttls(context=_context(self._is_here))
+            self.starttls(context=_context(self._is_local))
             self.ehlo_or_helo_if_needed()
             self._is_safe = True
         if user:
-            if not self._is_safe and not self._is_here:
+            if not self._is_safe and not self._is_local:
                 raise ValueError(
                     "the mail server offers no encryption, so the password would be sent in "
                     "plain text"

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 ABSENT = b"null"
 NULL = b"null "
-ALONE = b"{\t \t"  # this object is the one argument
+SINGLE_ARGUMENT = b"{\t \t"  # this object is the one argument
 NAMED = b"{ \t "  # these are arguments by name
-MARKS = (ALONE, NAMED)
+MARKS = (SINGLE_ARGUMENT, NAMED)
 MARK_BYTES = 4
 
 
-def given(text: bytes) -> bytes:
+def mark_explicit_null(text: bytes) -> bytes:
     """Returns the stored form of a payload from a request, which marks an explicit null."""
     return NULL if text == ABSENT else text
 

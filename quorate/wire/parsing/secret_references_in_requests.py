@@ -17,7 +17,14 @@ import re
 import msgspec
 from msgspec import Raw
 
-from .stored_secret_references import DEPTH_MAX, EXPLICIT, NAME, QUOTED, quoted, without_explicit
+from .stored_secret_references import (
+    DEPTH_MAX,
+    EXPLICIT_SECRET,
+    NAME,
+    QUOTED,
+    quoted,
+    without_explicit,
+)
 
 HEADER = "X-Quorate-Secret-Marker"
 VERBATIM = "verbatim"
@@ -62,7 +69,7 @@ def resolved_payload(payload: bytes, marker: str) -> bytes:
     data."""
     if marker.encode() not in payload:
         return without_explicit(payload)
-    return _spelled(quoted(payload), marker, EXPLICIT)
+    return _spelled(quoted(payload), marker, EXPLICIT_SECRET)
 
 
 def resolved(body: bytes, marker: str) -> bytes:
@@ -104,5 +111,5 @@ def _field(key: str, text: bytes, marker: str, depth: int) -> bytes:
 
 def with_marker(text: bytes, marker: str) -> bytes:
     """Reverses `resolved`, for a request that was stored on its way to the cluster."""
-    pattern = re.escape(EXPLICIT) + b"(%b)" % NAME.encode()
+    pattern = re.escape(EXPLICIT_SECRET) + b"(%b)" % NAME.encode()
     return re.sub(pattern, lambda found: reference(found[1].decode(), marker).encode(), text)

@@ -30,12 +30,12 @@ MARK = b"secret:"  # in every payload that has a reference: searching for it is 
 SECRET_CHARACTERS_MIN, SECRET_BYTES_MAX = 8, 16 << 10
 BOUND_TASKS_MAX = 100
 NAME = r"[A-Za-z0-9_-]{1,100}"
-TEXT, EXPLICIT, QUOTED = b"secret://", rb"secret:\//", rb"secret\u003a//"
+TEXT, EXPLICIT_SECRET, QUOTED = b"secret://", rb"secret:\//", rb"secret\u003a//"
 DEPTH_MAX = 32  # of the recursion through a JSON text; each level reads the text once more
 
 # Some JSON libraries escape every slash.
 _REFERENCE = re.compile(rb"secret:(?:\\?/){2}(%b)" % NAME.encode())
-_EXPLICIT = re.compile(re.escape(EXPLICIT) + b"(%b)" % NAME.encode())
+_EXPLICIT = re.compile(re.escape(EXPLICIT_SECRET) + b"(%b)" % NAME.encode())
 # These two do not consume the name: in `secret://asecret://b` a second reference starts inside it.
 _TEXT = re.compile(rb"secret:(?:/\\?/|\\/\\/)(?=(%b))" % NAME.encode())
 _MENTION = re.compile(rb"secret:(?:\\?/){2}(?=(%b))" % NAME.encode())
@@ -105,7 +105,7 @@ def with_strings_quoted(text: bytes, strings: Container[str]) -> bytes:
 
 def without_explicit(text: bytes) -> bytes:
     """Turns imitations of the explicit spelling into ordinary text."""
-    return text.replace(EXPLICIT, TEXT)
+    return text.replace(EXPLICIT_SECRET, TEXT)
 
 
 def respelled(new: bytes, old: bytes) -> bytes:

@@ -54,7 +54,7 @@ class Embedded:
         self._work = work
         self._wants_thread = thread
         self._thread: LoopThread | None = None
-        self._home: DataFolder | None = None
+        self._data_folder: DataFolder | None = None
         self._working: asyncio.Task[None] | None = None
         self._watching: list[asyncio.Task[None]] = []
         self._replaced: list[Client] = []
@@ -133,7 +133,7 @@ class Embedded:
         """Starts or joins the node, and starts the worker. Raises NodeStartError or
         SettingsError."""
         self._end, self.failure = concurrent.futures.Future(), None
-        home = self._home = DataFolder(self._given)
+        home = self._data_folder = DataFolder(self._given)
         if home.take():
             await self._host_node(home)
         else:
@@ -226,9 +226,9 @@ class Embedded:
 
     async def _close(self) -> None:
         """Stops all parts, even after an error, and releases the lock for the next process."""
-        assert self._home is not None
+        assert self._data_folder is not None
         async with contextlib.AsyncExitStack() as stack:
-            stack.callback(self._home.release)
+            stack.callback(self._data_folder.release)
             stack.push_async_callback(self._close_node)
             stack.push_async_callback(self._close_clients)
             await self._stop_worker()

@@ -65,7 +65,7 @@ def _free_address(*taken: str) -> str:
     )
 
 
-def _from_here(address: str) -> str:
+def _connectable_address(address: str) -> str:
     """Replaces a wildcard host with the loopback address, so that clients can connect."""
     host, _, port = address.rpartition(":")
     return f"{WILDCARDS.get(host, host)}:{port}"
@@ -124,7 +124,7 @@ class DataFolder:
             is_usable = before is not None and before != given["listen"] and _is_free(before)
             given["http"] = before if is_usable else _free_address(given["listen"])
         settings = Settings(**given)
-        self._write_address(_from_here(settings.http))
+        self._write_address(_connectable_address(settings.http))
         return settings
 
     def url(self) -> str | None:

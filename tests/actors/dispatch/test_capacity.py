@@ -15,7 +15,7 @@ from actor_rig import FakeSink, Rig, virtual
 from cluster.actors.dispatch import available_worker_index as capacity_module
 from cluster.actors.dispatch import dispatcher
 from cluster.actors.dispatch.available_worker_index import Capacity
-from cluster.actors.dispatch.divide_jobs_among_workers import share_out
+from cluster.actors.dispatch.divide_jobs_among_workers import divide_jobs
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import DrainWorker, RemoveWorker
 from cluster.machine.limits.table import SetLimit
@@ -189,7 +189,7 @@ async def test_a_round_costs_the_same_however_many_workers_are_idle() -> None:
         shares = []
 
         def one_round() -> None:
-            while found := share_out(capacity, rig.ready, 1_000, 500):
+            while found := divide_jobs(capacity, rig.ready, 1_000, 500):
                 shares.extend(found)
 
         found = calls(one_round)
@@ -211,8 +211,8 @@ async def test_a_round_costs_the_same_however_many_queues_wait() -> None:
         capacity, found = rig.registry.capacity, []
 
         def one_round() -> None:
-            while shares := share_out(capacity, rig.ready, 1_000, 500):
-                found.extend(job.kind.spec.queue for share in shares for job in share.jobs)
+            while shares := divide_jobs(capacity, rig.ready, 1_000, 500):
+                found.extend(job.spec_row.spec.queue for share in shares for job in share.jobs)
 
         one_round()
         rig.registry.grant(session_id, 1)
@@ -237,8 +237,8 @@ async def test_a_job_costs_the_same_however_many_workers_have_a_queue_of_their_o
         capacity, found = rig.registry.capacity, list[str]()
 
         def one_round() -> None:
-            while shares := share_out(capacity, rig.ready, 1_000, 500):
-                found.extend(job.kind.spec.queue for share in shares for job in share.jobs)
+            while shares := divide_jobs(capacity, rig.ready, 1_000, 500):
+                found.extend(job.spec_row.spec.queue for share in shares for job in share.jobs)
 
         one_round()
         assert not found
@@ -264,8 +264,8 @@ async def test_a_queue_at_its_limit_takes_no_share_of_another_ones() -> None:
     await rig.submit(3, JobSpec("work", "few"))
     await rig.submit(6, JobSpec("work", "many"))
     found: list[str] = []
-    while shares := share_out(rig.registry.capacity, rig.ready, 2, 500):
-        found += [job.kind.spec.queue for share in shares for job in share.jobs]
+    while shares := divide_jobs(rig.registry.capacity, rig.ready, 2, 500):
+        found += [job.spec_row.spec.queue for share in shares for job in share.jobs]
     assert sorted(found) == ["few", *["many"] * 6]
 
 

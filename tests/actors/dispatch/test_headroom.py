@@ -52,7 +52,7 @@ class View:
         return row.asks if row is not None else ()
 
     def settle(self, ids: list[int]) -> list[Subject]:
-        return [place.subject for place in self.room.settle(ids)]
+        return [place.subject for place in self.room.clear_in_flight(ids)]
 
     def left(self) -> list[object]:
         """How many of each kind may start now, and when the next one may."""
@@ -77,11 +77,11 @@ def test_jobs_booked_together_take_what_they_take_one_by_one(seed: int) -> None:
             ids = ids[:count]
         else:
             is_entered = rng.random() < 0.2
-            together.room.give(
+            together.room.reserve(
                 LANE, together.rows(ids), together.asks(first), is_entered=is_entered
             )
             for row in apart.rows(ids):
-                apart.room.give(LANE, [row], apart.asks(first), is_entered=is_entered)
+                apart.room.reserve(LANE, [row], apart.asks(first), is_entered=is_entered)
         given += ids
         waiting = [job_id for job_id in waiting if job_id not in ids]
         assert together.left() == apart.left()

@@ -49,7 +49,7 @@ def missed(rig: Rig, *queues: str) -> list[tuple[int, int]]:
     tables, found = rig.raft.state.tables, list[tuple[int, int]]()
     for job in tables.jobs.values():
         wants = tables.job_keys.wants(job.id)
-        if job.state != lifecycle.READY or wants is None or job.kind.spec.queue not in queues:
+        if job.state != lifecycle.READY or wants is None or job.spec_row.spec.queue not in queues:
             continue
         for session in rig.registry.sessions.values():
             row = tables.workers.get(session.worker_id)

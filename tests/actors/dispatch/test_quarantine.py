@@ -288,5 +288,5 @@ def test_no_pass_looks_at_all_that_a_worker_has_left(monkeypatch: pytest.MonkeyP
     found = poison_job_quarantine.Quarantine(Mock(), Mock(), Mock(), Mock())
     found.note_lost_jobs([Mock(spec=Job, id=n, extra=object()) for n in range(5)])
     for seen in (2, 4, 5, 5):
-        found.share_out()
+        found.start_trials()
         assert looked == list(range(seen))

@@ -73,7 +73,7 @@ def test_the_earliest_deadline_of_a_priority_comes_first(key: str) -> None:
     node.submit(1, priority=4, key=key)  # 14
     taken = node.take(5)
     assert taken == [14, 12, 3, 4, 5]
-    node.ready.give_back([node.state.tables.jobs[job_id] for job_id in taken[1:4]])
+    node.ready.requeue([node.state.tables.jobs[job_id] for job_id in taken[1:4]])
     assert node.take() == [12, 3, 4, *range(6, 12), 1, 2, 13]
 
 

@@ -92,7 +92,7 @@ def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Nod
 
 
 def key(job: Job) -> tuple[int, int]:
-    return job.kind.spec.priority, job.run_at_ms
+    return job.spec_row.spec.priority, job.run_at_ms
 
 
 def test_priority_comes_first_then_the_due_time_then_the_id_over_all_lanes(node: Node) -> None:
@@ -148,7 +148,7 @@ def test_what_is_paused_is_not_served_until_it_goes_on(node: Node) -> None:
     for kind, name, left in (("queue", "slow", [2, 5, 6]), ("task", "report", [2])):
         node.tell(SetControl(kind, name, paused=True))
         assert node.take_ids() == left
-        node.ready.give_back([node.state.tables.jobs[job_id] for job_id in left])
+        node.ready.requeue([node.state.tables.jobs[job_id] for job_id in left])
     node.tell(SetControl("queue", "slow", paused=False))
     assert node.take_ids() == [2, 3, 4]
     node.tell(SetControl("task", "report", paused=False))
@@ -183,7 +183,7 @@ def test_what_could_not_be_assigned_goes_to_the_front_in_order(node: Node) -> No
     node.submit(2, "mail", priority=1)
     taken = node.take(5)
     node.tell(c.CancelJobs([2]))
-    node.ready.give_back(taken)
+    node.ready.requeue(taken)
     assert [job.id for job in taken] == [6, 7, 1, 2, 3]
     assert node.take_ids() == [6, 7, 1, 3, 4, 5]
 
@@ -195,7 +195,7 @@ def test_who_took_first_may_give_back_first(node: Node) -> None:
     node.submit(3, "mail")
     taken = [node.take(count) for count in (4, 3, 2)]
     for jobs in taken:
-        node.ready.give_back(jobs)
+        node.ready.requeue(jobs)
     assert node.take_ids() == [7, 8, 9, 1, 2, 3, 4, 5, 6, 10, 11, 12]
 
 
@@ -207,7 +207,7 @@ def test_what_comes_back_passes_nothing_that_was_never_taken(node: Node) -> None
     node.submit(blocks.BLOCK_JOBS_MIN, at_ms=2_000)
     node.tell(after_ms=1_000)
     taken = node.take(2)
-    node.ready.give_back(taken)
+    node.ready.requeue(taken)
     assert node.take_ids(2) == [job.id for job in taken]
 
 
@@ -360,7 +360,7 @@ def play(node: Node, kind: str, a: int, b: int) -> list[Effects]:  # noqa: PLR09
             tell(c.AssignJobs(99, [job.id for job in jobs]))
             if a % 2:
                 tell(c.CancelJobs([job.id for job in jobs[:1]]))
-            node.ready.give_back(jobs)
+            node.ready.requeue(jobs)
         case "release" if job is not None:
             tell(c.ReleaseJobs(1, [job.id], [job.attempt]))
         case "fail" if job is not None:
@@ -422,7 +422,7 @@ def test_thousands_that_share_nothing_find_their_lanes_one_round_after_the_other
     groups = [c.JobGroup(JobSpec("mail", f"q{n}"), [b""]) for n in range(count)]
     ready = node.ready
     node.tell(c.SubmitJobs(groups))
-    assert ready.opens_ms == 1 and not ready.starts_at_once("new", "mail", 1)
+    assert ready.opens_ms == 1 and not ready.can_start_now("new", "mail", 1)
     node.submit(1, queue=f"q{count - 1}")  # waits behind the first of its queue
     node.tell(c.CancelJobs([count - 1]))
     rounds, taken = 0, list[int]()
@@ -431,7 +431,7 @@ def test_thousands_that_share_nothing_find_their_lanes_one_round_after_the_other
         taken += [job.id for job in ready.take(ready.lanes_of(["*"], ["mail"]), count + 1)]
         rounds += 1
     assert taken == [*range(1, count - 1), count, count + 1]
-    assert rounds > 1 and ready.starts_at_once("new", "mail", 1)
+    assert rounds > 1 and ready.can_start_now("new", "mail", 1)
 
 
 def test_what_a_busy_worker_leaves_finds_its_lane_in_portions() -> None:

@@ -67,7 +67,7 @@ class Node:
         self.ready.begin_round(self.now_ms)
         ids = [job.id for job in self.ready.take(self.ready.lanes_of(("*",), ("mail",)), count)]
         self.tell(c.AssignJobs(1, ids))
-        self.ready.settle(ids)
+        self.ready.clear_in_flight(ids)
         return ids
 
     def complete(self) -> None:
@@ -110,7 +110,7 @@ def test_no_job_passes_an_older_one_of_its_customer(settings: str, seed: int) ->
     tables, undos, started = node.state.tables, list[int](), list[int]()
 
     def line_of(job_id: int) -> object:
-        return tables.job_keys.of(job_id), tables.jobs[job_id].kind.spec.priority
+        return tables.job_keys.of(job_id), tables.jobs[job_id].spec_row.spec.priority
 
     def start(count: int) -> None:
         lines: dict[object, list[int]] = {}

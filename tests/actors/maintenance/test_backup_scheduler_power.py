@@ -35,7 +35,7 @@ async def test_entries_that_are_none_of_the_state_are_no_gap(
     monkeypatch.setattr(keeping, "CHECK_INTERVAL_S", 0.0)
     await lived(tmp_path, 3)
     now = Rig(tmp_path, 9, "abc")
-    now.backup_scheduler._begin_behind(cast(State, SimpleNamespace(digest=DIGEST)))
+    now.backup_scheduler._start_from_snapshot(cast(State, SimpleNamespace(digest=DIGEST)))
     now.raft.is_leader = True
     now.raft.apply(1)
     await now.turn()

@@ -8,7 +8,7 @@ import pytest
 from actor_rig import Rig, virtual
 
 from cluster.actors.proposals import submission_merging as submissions_module
-from cluster.actors.proposals.submission_merging import Submissions, is_mergeable
+from cluster.actors.proposals.submission_merging import SubmissionBatcher, is_mergeable
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import Role
 from cluster.machine.command_results import Submitted
@@ -22,13 +22,13 @@ def one(spec: JobSpec = WORK, payload: bytes = b"null", run_at_ms: int = 0) -> J
     return JobGroup(spec, [payload], run_at_ms)
 
 
-async def leading() -> tuple[Rig, Submissions]:
+async def leading() -> tuple[Rig, SubmissionBatcher]:
     rig = Rig()
     await rig.lead()
     return rig, rig.submissions
 
 
-async def busy() -> tuple[Rig, Submissions]:
+async def busy() -> tuple[Rig, SubmissionBatcher]:
     """Both places in flight are taken, so whatever comes has to wait."""
     rig, submissions = await leading()
     await rig.stall(SubmitJobs([one()]))

@@ -233,7 +233,7 @@ async def test_what_changes_while_it_is_decided_is_decided_anew() -> None:
     await future
     await asyncio.sleep(1)
     assert fired(rig) == [first_ms]
-    names = [job.kind.spec.name for job in rig.raft.state.tables.jobs.values()]
+    names = [job.spec_row.spec.name for job in rig.raft.state.tables.jobs.values()]
     assert names == ["other"]
 
 
@@ -291,7 +291,7 @@ async def test_a_tenant_with_all_the_jobs_that_it_may_have_gets_no_further_runs(
     assert [len(fired(rig, name)) for name in "rbn"] == [2, 5, 5]
     assert rig.raft.state.missed == {"quota": 3}
     jobs = rig.raft.state.tables.jobs.values()
-    (first, _) = [job.id for job in jobs if job.kind.spec.queue == "red.mail"]
+    (first, _) = [job.id for job in jobs if job.spec_row.spec.queue == "red.mail"]
     await rig.proposer.propose(CancelJobs([first], "done"))
     await asyncio.sleep(60)
     assert rig.raft.state.missed == {"quota": 3}

@@ -204,7 +204,7 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
     all_jump(rig, 0, Trust.STEADY)  # each of them had been there for long
     await asyncio.sleep(3)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "majority")
-    assert rig.watch.is_beyond_doubt()
+    assert rig.watch.is_confirmed_by_peers()
     await rig.stop()
 
 

@@ -147,7 +147,7 @@ async def test_so_they_do_with_keys_of_a_tenant(doors: Doors) -> None:
             assert b"shop" not in expected[0][2]
             assert others == [expected] * 3
     assert doors.leader.acceptor.submitted_total == before + 4 * 2
-    queues = {row.kind.spec.queue for row in doors.leader.node.raft.state.tables.jobs.values()}
+    queues = {row.spec_row.spec.queue for row in doors.leader.node.raft.state.tables.jobs.values()}
     assert queues == {"shop.default", "shop.mail"}
 
 

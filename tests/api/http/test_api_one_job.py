@@ -78,7 +78,9 @@ async def test_a_planned_job_is_the_job_that_the_ordinary_server_creates(served:
             await submit(client, b'{"name":"t"}')
             status, answer = await submit(client, job, *more)
             row = served.node.raft.state.tables.jobs.get(int(answer.get("ids", [0])[0] or 0))
-            found.append((status, answer) if row is None else (status, row.kind.spec, row.payload))
+            found.append(
+                (status, answer) if row is None else (status, row.spec_row.spec, row.payload)
+            )
         assert found[0] == found[1] == found[2], job[:80]
 
 
@@ -143,7 +145,7 @@ async def test_a_connection_becomes_fast_again_after_a_refusal(
 async def waiting(served: Served, *more: str, seconds: float = 200) -> RawClient:
     client = await served.connect()
     client.send(request("GET", f"/v1/jobs/1?wait={seconds}", None, *more))
-    await until(lambda: served.acceptor.waits._waiting)
+    await until(lambda: served.acceptor.waits._polls)
     return client
 
 

@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
-from cluster.api.access.principals import ANYBODY, WHO
+from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.http.response_cache import SharedAnswers
 
 OLD = {"Cache-Control": "max-age=1"}
@@ -53,9 +53,9 @@ async def test_who_does_not_say_so_gets_a_new_answer() -> None:
 async def test_answers_are_not_for_others() -> None:
     ask = Asked()
     await ask(**OLD)
-    token = WHO.set(ANYBODY._replace(id="k2"))
+    token = PRINCIPAL.set(ANYBODY._replace(id="k2"))
     assert await ask(**OLD) == "2"
-    WHO.reset(token)
+    PRINCIPAL.reset(token)
 
 
 @pytest.mark.parametrize("status", [404, 503])

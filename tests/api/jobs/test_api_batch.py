@@ -64,7 +64,11 @@ async def test_bad_jobs_are_reported_and_good_ones_accepted(api, node, body, med
         index: ("validation", f"{prefix}/{index}{pointer}")
         for index, pointer in BAD_POINTERS.items()
     }
-    assert [job.kind.spec.name for job in node.raft.state.tables.jobs.values()] == ["t", "t", "u"]
+    assert [job.spec_row.spec.name for job in node.raft.state.tables.jobs.values()] == [
+        "t",
+        "t",
+        "u",
+    ]
 
 
 async def test_a_broken_line_hurts_no_other(api):
@@ -211,7 +215,7 @@ async def test_jobs_of_several_priorities_keep_their_places(api, node, level):
     answer = await api("POST", "/v1/jobs/batch", msgspec.json.encode(jobs))
     assert answer.json["ids"] == ["1", "2", "3", "4", "5", "6", None, "7"]
     rows = node.raft.state.tables.jobs.values()
-    assert [row.kind.spec.priority for row in rows] == [5, 3, 5, 9, 8, 5, 2]
+    assert [row.spec_row.spec.priority for row in rows] == [5, 3, 5, 9, 8, 5, 2]
     assert [row.payload for row in rows][:6] == [b"%d" % n for n in range(6)]
 
 

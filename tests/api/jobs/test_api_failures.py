@@ -13,7 +13,7 @@ from cluster.api.jobs.many import replay_payload_patch
 from cluster.api.jobs.many.replay_payload_patch import merged, merged_payload
 from cluster.clock import ManualClock
 from cluster.machine.state import State
-from quorate.wire.parsing.flags_encoded_as_whitespace import ALONE, NAMED
+from quorate.wire.parsing.flags_encoded_as_whitespace import NAMED, SINGLE_ARGUMENT
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ def test_fields_are_merged_as_the_standard_says(payload, changes, expected):
 
 
 def test_a_merged_payload_is_read_as_before():
-    for mark in (ALONE, NAMED):
+    for mark in (SINGLE_ARGUMENT, NAMED):
         text = merged_payload(7, mark + b'"a":1}', {"b": msgspec.Raw(b"2")})
         assert text == mark + b'"a":1,"b":2}'
 

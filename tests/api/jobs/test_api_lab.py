@@ -12,7 +12,7 @@ async def test_any_job_type_runs_as_simulate(api, node):
     assert (job["job_id"], job["job_type"], job["status"]) == ("1", "email", "pending")
     assert (job["execution_time_ms"], job["fail_rate"], job["priority"]) == (20, 0.5, 3)
     row = node.raft.state.tables.jobs[1]
-    assert row.kind.spec.name == "simulate"
+    assert row.spec_row.spec.name == "simulate"
     assert row.payload == b'{"job_type":"email","execution_time_ms":20,"fail_rate":0.5}'
     assert await api.get("/jobs/1") == job
 

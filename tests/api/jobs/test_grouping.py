@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.api.access.principals import ANYBODY, WHO
+from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.errors import ProblemError
 from cluster.api.jobs import request_to_job_groups
 from cluster.api.jobs.description_and_metadata import KeysAndNotes, text_of
@@ -143,11 +143,11 @@ def test_an_answer_names_every_job(first: int, count: int) -> None:
 def test_what_was_found_of_the_last_jobs_holds_for_who_asks_alone() -> None:
     raw = b'[{"name": "mail", "payload": 1}]'
     queues = [grouped(raw).groups[0].spec.queue for _ in range(2)]
-    before = WHO.set(ANYBODY._replace(tenant="red", prefix="red."))
+    before = PRINCIPAL.set(ANYBODY._replace(tenant="red", prefix="red."))
     try:
         queues += [grouped(raw).groups[0].spec.queue for _ in range(2)]
     finally:
-        WHO.reset(before)
+        PRINCIPAL.reset(before)
     queues.append(grouped(raw).groups[0].spec.queue)
     assert queues == ["default", "default", "red.default", "red.default", "default"]
 

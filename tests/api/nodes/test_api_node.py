@@ -248,7 +248,7 @@ async def test_metrics_are_prometheus_text(api):
 async def test_totals_are_not_shown_before_a_node_that_starts_has_caught_up(api, node):
     """They would go back, and every `rate()` over them would count the whole past once more."""
     await api.submit()
-    node.metrics.is_behind, node.log.read_failure = True, ReadFailure.NO_QUORUM
+    node.metrics.is_catching_up, node.log.read_failure = True, ReadFailure.NO_QUORUM
     early = (await api("GET", "/metrics")).raw
     assert b"quorate_raft_is_leader" in early
     for name in (b"jobs_scheduled_total", b"dead_letters_total", b"queue_depth", b"job_duration"):

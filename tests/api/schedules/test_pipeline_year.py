@@ -70,7 +70,7 @@ class Cluster:
             self.now_ms += 1_000
             self.commit(c.AssignJobs(self.worker_id, ids))
             jobs = [self.state.tables.jobs[job_id] for job_id in ids]
-            steps = [job.kind.spec.tags[-1].partition("/")[2] for job in jobs]
+            steps = [job.spec_row.spec.tags[-1].partition("/")[2] for job in jobs]
             good, bad = [], []
             for step, job in zip(steps, Assigned(jobs).rows(), strict=True):
                 if job.attempt == 1 and self.rng.random() < 0.02:

@@ -63,7 +63,7 @@ async def test_rows_and_columns_share_a_commit(api, node):
         await link.send("done", 3, [[ids[2], 1, b"2", "log"], [77, 1]])
         await link.send("completed", 4, [ids[3]], [1], [b"3"])
         connection = next(iter(node.app[stream.CONNECTIONS]))
-        await until(lambda: connection._committer.items == 5)
+        await until(lambda: connection._committer.unacknowledged == 5)
         node.log.release()
         acks = [await link.next() for _ in range(4)]
         assert acks == [["ack", 1, []], ["ack", 2, []], ["ack", 3, [77]], ["ack", 4, []]]

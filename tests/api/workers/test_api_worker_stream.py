@@ -135,7 +135,7 @@ async def test_results_that_arrive_during_a_commit_share_the_next_one(api, node)
         await link.send("done", 3, [[ids[2], 1]])
         await link.send("failed", 4, [[ids[3], 1, "E", "m", False]])
         connection = next(iter(node.app[stream.CONNECTIONS]))
-        await until(lambda: connection._committer.items == 5)
+        await until(lambda: connection._committer.unacknowledged == 5)
         node.log.release()
         acks = [await link.next() for _ in range(4)]
         assert acks == [["ack", 1, []], ["ack", 2, [77]], ["ack", 3, []], ["ack", 4, []]]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from api_fakes import Api, FakeWorker, until
 
-from cluster.api.workflows.validate_and_plan_steps import lay_out
+from cluster.api.workflows.validate_and_plan_steps import flatten_steps
 from cluster.machine.jobs import lifecycle
 from quorate.wire.workflows import StepRequest, WorkflowRequest
 
@@ -23,7 +23,7 @@ async def end(api: Api, name: str, **how: object) -> Any:
     live = api.node.raft.state.tables.jobs
 
     def running() -> list[int]:
-        return [j for j, job in live.items() if job.kind.spec.name == name and job.state == 10]
+        return [j for j, job in live.items() if job.spec_row.spec.name == name and job.state == 10]
 
     async with asyncio.timeout(5):
         await until(running)
@@ -333,7 +333,7 @@ def test_hundreds_of_workflows_inside_of_each_other_let_others_run() -> None:
     for _ in range(200):
         steps = [StepRequest(id="a", workflow=steps), StepRequest(id="b", name="b")]
     turns = 0
-    work = lay_out(WorkflowRequest("deep", steps))
+    work = flatten_steps(WorkflowRequest("deep", steps))
     with pytest.raises(StopIteration) as done:
         while True:
             next(work)

@@ -350,7 +350,7 @@ def test_indexes_and_terms_beyond_32_bits_survive_a_restart(tmp_path: Path) -> N
 
 def test_what_was_committed_and_durable_here_is_known_after_a_restart(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path, fsync=True)
-    disk.files.committed = journal.committed_here
+    disk.files.committed = journal.durable_commit_index
     append(journal, 3, term=0)
     journal.setRaftCommitIndex(3)
     disk.files.note_durable()
@@ -366,7 +366,7 @@ def test_what_was_committed_and_durable_here_is_known_after_a_restart(tmp_path: 
 
 def test_nothing_is_noted_of_a_life_that_may_not_come_to_be(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path, fsync=True)
-    disk.files.committed = journal.committed_here
+    disk.files.committed = journal.durable_commit_index
     journal.add(NO_OP, 2, 1)
     journal.start_flush()
     journal.setRaftCommitIndex(2)

@@ -10,7 +10,7 @@ import pytest
 from consensus_helpers import SMALL, entries, running
 
 from cluster.consensus.log import compacted_log_archive as past
-from cluster.consensus.log.compacted_log_archive import FOLDER, LogArchive, kept_in
+from cluster.consensus.log.compacted_log_archive import FOLDER, LogArchive, list_archive
 from cluster.consensus.log.offline_reader import read_folder
 
 KEEPS = {**SMALL, "past_bytes": 1 << 30, "past_age_s": 3600.0}
@@ -53,7 +53,7 @@ def kept(folder: Path, snapshots: int, age_s: float = 0, size: int = 100) -> Log
 
 def test_what_is_too_old_leaves_with_the_log_that_only_it_needs(tmp_path: Path) -> None:
     kept(tmp_path, 5, 0.45 * DAY_S).tidy()
-    found = kept_in(tmp_path / FOLDER)
+    found = list_archive(tmp_path / FOLDER)
     assert [each.index for each in found.snapshots] == [45, 65, 85]  # 45 was the state a day ago
     assert found.segments[0].base_index == 42
 
@@ -62,24 +62,24 @@ def test_what_is_too_much_leaves(tmp_path: Path) -> None:
     keeper = kept(tmp_path, 5)
     keeper._bytes_max = 700
     keeper.tidy()
-    assert [each.index for each in kept_in(tmp_path / FOLDER).snapshots] == [65, 85]
+    assert [each.index for each in list_archive(tmp_path / FOLDER).snapshots] == [65, 85]
 
 
 def test_a_full_disk_gets_all_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keeper = kept(tmp_path, 3)
     assert keeper.clear()
     assert not keeper.clear()
-    assert kept_in(tmp_path / FOLDER) == ([], [])
+    assert list_archive(tmp_path / FOLDER) == ([], [])
 
 
 def test_what_stands_before_a_gap_is_of_no_use(tmp_path: Path) -> None:
     keeper = kept(tmp_path, 3)
-    found = kept_in(tmp_path / FOLDER)
+    found = list_archive(tmp_path / FOLDER)
     found.segments[2].path.unlink()
-    assert [each.index for each in kept_in(tmp_path / FOLDER).snapshots] == [45]
+    assert [each.index for each in list_archive(tmp_path / FOLDER).snapshots] == [45]
     keeper.break_off(50)
     assert past.BROKEN.fullmatch(next((tmp_path / FOLDER).iterdir()).name)
-    assert kept_in(tmp_path / FOLDER) == ([], [])
+    assert list_archive(tmp_path / FOLDER) == ([], [])
 
 
 async def test_each_move_of_a_journal_file_is_durable_before_the_next(

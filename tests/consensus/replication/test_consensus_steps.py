@@ -123,7 +123,7 @@ async def test_a_fork_and_an_entry_do_not_share_a_turn(
 
         def fork_while_something_arrives() -> int:
             before = consensus._counters.runs
-            consensus._arrived()
+            consensus._on_network_event()
             runs.append(consensus._counters.runs - before)
             return fork()
 

@@ -25,10 +25,10 @@ class Ends(ReportQueue):
         super().__init__()
         self.told: dict[Key, tuple[str, Any, str | None]] = {}
 
-    def completed(self, key: Key, output: bytes | None, log: str | None, **_: Any) -> None:
+    def add_success(self, key: Key, output: bytes | None, log: str | None, **_: Any) -> None:
         self.told[key] = "done", None if output is None else json.loads(output), log
 
-    def failed(
+    def add_failure(
         self, key: Key, error_type: str, message: str, retryable: bool, log: str | None, *_: Any,
         **__: Any,
     ) -> None:  # fmt: skip

@@ -129,7 +129,7 @@ class RankedLane(Lane):
         some = queued(entry)
         if self.news is not None and not self._jobs:
             self.news.append(self)
-        self._place_of(some.kind.spec.priority, some).append(some)
+        self._place_of(some.spec_row.spec.priority, some).append(some)
         self._jobs += some.live
 
     def add_all(self, priority: float, entries: Sequence[JobEntry | QueueEntry]) -> None:
@@ -226,9 +226,9 @@ class RankedLane(Lane):
     def first_level(self, priority: float) -> deque[QueueEntry]:
         return self._best
 
-    def at_of(self, priority: float, entries: deque[QueueEntry], job: Job) -> int:
+    def position_of(self, priority: float, entries: deque[QueueEntry], job: Job) -> int:
         """Return how many entries of a priority level come before this job."""
-        own = self._rank(job.kind.spec.priority, job, job.id)
+        own = self._rank(job.spec_row.spec.priority, job, job.id)
         if isinstance(entries, DeadlineQueue):
             return entries.bisect(own, partial(self._rank, priority))
         return bisect_left(entries, own, key=lambda entry: self._rank(priority, entry, entry.id))

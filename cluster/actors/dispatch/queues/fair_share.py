@@ -35,20 +35,20 @@ def correct(shares: Iterable[Shares], finished: Iterable[Finished]) -> None:
 def _ran_ms(ended: Finished) -> int:
     """Return the job's run time. The timeout caps it, because it may include a wait for a retry."""
     job = ended.job
-    return min(ended.finished_ms - job.started_ms, job.kind.spec.timeout_ms)
+    return min(ended.finished_ms - job.started_ms, job.spec_row.spec.timeout_ms)
 
 
 class FairShare:
     """Decides which tenant and queue is served next. Exists only with tenants or queue weights."""
 
-    def __init__(self, room: Headroom) -> None:
-        self._room = room
+    def __init__(self, headroom: Headroom) -> None:
+        self._headroom = headroom
         self._tenants, self._queues = Shares(), Shares()
 
     def group_of(self, queue: str) -> Group:
         """Return the queue's fair-share group: its tenant, and the queue itself if queues have
         weights."""
-        return self._room.tenant_of(queue), queue if self._room.has_weights else ""
+        return self._headroom.tenant_of(queue), queue if self._headroom.has_weights else ""
 
     def shares(self) -> Iterator[Shares]:
         """Yield the fair-share accounts of tenants and of queues."""
@@ -56,7 +56,7 @@ class FairShare:
 
     def take(self, served: LaneHeaps, count: int, held_from: int) -> Sequence[Job]:
         """Remove up to `count` jobs like `LaneHeaps.take`, and charge their tenants and queues."""
-        room, taken = self._room, list[Sequence[Job]]()
+        headroom, taken = self._headroom, list[Sequence[Job]]()
         first = self._first_jobs(served, held_from)
         while first.tenants and count > 0:
             _, (priority, _, _, group), tenant = first.tenants[0]
@@ -65,7 +65,7 @@ class FairShare:
                 self._advance(first, tenant, None)
                 continue
             queue, wanted = place[2].queue, count
-            tenant_weight, weight = room.tenant_weight(tenant), room.queue_weight(queue)
+            tenant_weight, weight = headroom.tenant_weight(tenant), headroom.queue_weight(queue)
             if (other := _second(first.tenants)) is not None:
                 wanted = min(wanted, self._tenants.until(tenant, other[0], tenant_weight))
             if (next_queue := _second(first.queues[tenant])) is not None and next_queue[

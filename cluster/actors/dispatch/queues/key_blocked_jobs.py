@@ -52,9 +52,9 @@ class BlockedLanes:
     """The parked lines of all lanes, by the limit that blocks them, the most urgent first."""
 
     def __init__(self) -> None:
-        self.room: Headroom | None = None  # The dispatcher's view of the limits.
+        self.headroom: Headroom | None = None  # The dispatcher's view of the limits.
         self.limits: Headroom | None = (
-            None  # Equal to `room` while any limit exists, otherwise None.
+            None  # Equal to `headroom` while any limit exists, otherwise None.
         )
         self._waiting: dict[Subject, list[HeapEntry]] = {}
         # A heap of times at which rate limits reopen.
@@ -75,9 +75,9 @@ class BlockedLanes:
         if opens_ms:
             heappush(self._opening, (opens_ms, subject))
 
-    def settle(self, job_ids: Sequence[int]) -> None:
+    def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Release the capacity reserved for these jobs, whose outcome the state now shows."""
-        settled = self.room.settle(job_ids) if self.room is not None else ()
+        settled = self.headroom.clear_in_flight(job_ids) if self.headroom is not None else ()
         self.free(settled)
 
     def free(self, places: Iterable[KeyUsage | Subject]) -> None:
@@ -93,14 +93,14 @@ class BlockedLanes:
 
     def pull(self, subject: Subject) -> None:
         """Unpark the first line that waits for `subject`, if its limit has capacity."""
-        waiting, room = self._waiting.get(subject), self.room
+        waiting, headroom = self._waiting.get(subject), self.headroom
         if waiting is None:
             return
         if subject.kind == "breaker":  # Unpark all. Each line checks the circuit breaker itself.
             self._open(subject)
             return
         while waiting:
-            if room is not None and (opens_ms := room.closed(subject)) is not None:
+            if headroom is not None and (opens_ms := headroom.closed(subject)) is not None:
                 if opens_ms:
                     heappush(self._opening, (opens_ms, subject))
                 return
@@ -138,11 +138,11 @@ class BlockedLanes:
 
     def order(self, queue: str) -> Order:
         """Return the order in which the queue's jobs start."""
-        return self.room.order(queue) if self.room is not None else Order()
+        return self.headroom.order(queue) if self.headroom is not None else Order()
 
     def sharing(self, queue: str) -> tuple[str, Shares] | None:
         """Return the queue's fair-share key and its accounts, or None if it has no such key."""
-        fair_by = self.room.fair_by(queue) if self.room is not None else ""
+        fair_by = self.headroom.fair_by(queue) if self.headroom is not None else ""
         if not fair_by:
             self.shares.pop(queue, None)
             return None

@@ -20,7 +20,7 @@ from cluster.actors.dispatch.queues.key_blocked_jobs import (
 )
 from cluster.actors.dispatch.queues.lanes import Lane, due_ms
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
-from cluster.actors.dispatch.queues.queue_position import jobs_before, stands_in
+from cluster.actors.dispatch.queues.queue_position import is_still_in_lane, jobs_before
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, ids_of
 from cluster.machine.tables import Job
@@ -260,7 +260,7 @@ class KeyedLane:
         lane = self._new if lined_up is None or is_new else lined_up[2]
         for _, entries in lane.levels:
             if entries:
-                return entries[0].kind.spec.timeout_ms
+                return entries[0].spec_row.spec.timeout_ms
         return 0
 
     def take(self, priority: float, bound: HeadKey | None, count: int) -> list[Job]:
@@ -297,7 +297,7 @@ class KeyedLane:
                 heappop(self._open)
                 self._forget(line)
             if room is not None:
-                room.give(self.key, some, line.asks)
+                room.reserve(self.key, some, line.asks)
                 for subject, _ in line.asks:
                     self._held.pull(subject)
         return taken
@@ -315,7 +315,7 @@ class KeyedLane:
 
     def _weight(self, line: KeyQueue) -> int:
         assert self._shared is not None
-        share_value, room = self._share_value(line), self._held.room
+        share_value, room = self._share_value(line), self._held.headroom
         return room.weight(self._shared[0], share_value) if room is not None and share_value else 1
 
     def _until(self, line: KeyQueue, following: HeapEntry | None) -> int:
@@ -375,11 +375,11 @@ class KeyedLane:
 
     def before(self, row: KeyRow, job: Job) -> int:
         """Count the jobs ahead of this one: in its line if it is in one, otherwise in the FIFO."""
-        return jobs_before(self._lines[row] if self.holds_apart(row, job) else self._new, job)
+        return jobs_before(self._lines[row] if self.is_in_key_line(row, job) else self._new, job)
 
-    def holds_apart(self, row: KeyRow, job: Job) -> bool:
+    def is_in_key_line(self, row: KeyRow, job: Job) -> bool:
         """Return whether the job is in the line for its keys."""
-        return row in self._lines and not stands_in(self._new, job)
+        return row in self._lines and not is_still_in_lane(self._new, job)
 
     @property
     def line_count(self) -> int:
@@ -397,7 +397,7 @@ class KeyedLane:
 
 
 def entry_priority(entry: QueueEntry) -> int:
-    return entry.kind.spec.priority
+    return entry.spec_row.spec.priority
 
 
 def oldest_by_queue(lanes: Iterable[Lane], keyed: Iterable[KeyedLane]) -> dict[str, int]:

@@ -42,7 +42,7 @@ def is_empty(lane: AnyLane) -> bool:
     return lane.is_empty if isinstance(lane, KeyedLane) else not lane
 
 
-def room_of(room: Headroom, lane: AnyLane) -> int:
+def headroom_of(room: Headroom, lane: AnyLane) -> int:
     """Return how many of the lane's jobs its queue and task limits allow now."""
     return room.of(lane.key, is_entered=type(lane) is Lane and lane.is_entered)
 
@@ -84,9 +84,9 @@ class LaneHeaps:
                 del self._volatile[lane]  # The lane reports when it gets another job.
         if self._full:
             full, self._full = self._full, {}
-            room = self._ready.room
+            room = self._ready.headroom
             for lane in full:
-                if room is None or room_of(room, lane):
+                if room is None or headroom_of(room, lane):
                     self._refresh(lane)
                 else:
                     self._full[lane] = None
@@ -144,10 +144,13 @@ class LaneHeaps:
 
     def take(self, wanted: int) -> Sequence[Job]:
         """Remove up to `wanted` jobs, by priority and then by due time. Groups take turns."""
-        held_from, fair_share = self._ready.held_from or HELD_BY_NOBODY, self._ready.fair_share
+        held_from, fair_share = (
+            self._ready.held_from_priority or HELD_BY_NOBODY,
+            self._ready.fair_share,
+        )
         if fair_share is not None and len(self._heaps) > 1:
             return fair_share.take(self, wanted, held_from)
-        if len(self._first) == 1 and self._ready.room is None and held_from == HELD_BY_NOBODY:
+        if len(self._first) == 1 and self._ready.headroom is None and held_from == HELD_BY_NOBODY:
             (lane,) = self._first
             if type(lane) is Lane:  # The common case.
                 some = lane.take_any(wanted)
@@ -189,12 +192,12 @@ class LaneHeaps:
     def take_first(self, group: Group, wanted: int) -> Sequence[Job]:
         """Remove up to `wanted` jobs from the lane that `first` just found, until another lane is
         next. If the lane is at a limit, set it aside for this round."""
-        heap, room = self._heaps[group], self._ready.room
+        heap, room = self._heaps[group], self._ready.headroom
         first = heappop(heap)
         head, _, lane = first
         following = self.first(group)
         if room is not None:
-            wanted = min(wanted, room_of(room, lane))
+            wanted = min(wanted, headroom_of(room, lane))
         bound = following and following[0]
         if bound is not None and self._overtake_window_ms is not None:
             bound = bound[0], bound[1] - self._overtake_window_ms(lane.key, head[0]), bound[2]
@@ -206,7 +209,7 @@ class LaneHeaps:
         if isinstance(lane, Lane):
             if room is not None:
                 # A keyed lane makes its own reservations.
-                room.give(lane.key, taken, is_entered=head[0] % 1 > 0)
+                room.reserve(lane.key, taken, is_entered=head[0] % 1 > 0)
             if not lane:
                 del self._first[lane]  # The lane reports when it gets another job.
                 return taken

@@ -62,13 +62,13 @@ class Lane:
 
     def add(self, entry: JobEntry | QueueEntry) -> None:
         some = queued(entry)
-        self._ending(some.kind.spec.priority).append(some)
+        self._ending(some.spec_row.spec.priority).append(some)
         self._jobs += some.live
 
     def enter(self, job: QueueEntry) -> bool:
         """Add a resuming durable function ahead of new jobs. Return False if the lane cannot do
         that."""
-        self._ending(job.kind.spec.priority - AHEAD).append(job)
+        self._ending(job.spec_row.spec.priority - AHEAD).append(job)
         self._jobs += 1
         return True
 

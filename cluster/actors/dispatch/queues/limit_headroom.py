@@ -213,7 +213,7 @@ class Headroom:
 
     # -- what is under way -----------------------------------------------------------------------
 
-    def give(
+    def reserve(
         self, lane: LaneKey, jobs: Sequence[Job], asks: Asks = (), *, is_entered: bool = False
     ) -> None:
         """Reserve capacity for jobs that were taken and will be assigned."""
@@ -278,7 +278,7 @@ class Headroom:
             place = self._lanes[subject] = KeyUsage(*subject[1:], subject.kind, is_awaited=True)
         return place
 
-    def settle(self, job_ids: Sequence[int]) -> list[KeyUsage]:
+    def clear_in_flight(self, job_ids: Sequence[int]) -> list[KeyUsage]:
         """Drop the reservations of jobs whose outcome the state now shows. Return the affected
         counters."""
         given, costs = self._given, self._costs

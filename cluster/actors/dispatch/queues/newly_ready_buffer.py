@@ -22,7 +22,7 @@ CHECKS = 10  # Without requirements, this many jobs of one entry cost as much as
 
 PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may each need a lane.
 
-kind_of = attrgetter("kind")
+spec_row_of = attrgetter("spec_row")
 
 
 Arrival = JobEntry | QueueEntry
@@ -83,6 +83,6 @@ def _at_once(entries: Sequence[Arrival], keys: JobKeys) -> int:
         return max(sum(1 for _ in takewhile(KINDS_AT_ONCE.__ge__, weights)), 1)
     if len(entries) <= KINDS_AT_ONCE:
         return KINDS_AT_ONCE
-    kinds = [*map(kind_of, entries)]
+    kinds = [*map(spec_row_of, entries)]
     changes = sum(map(is_not, kinds, islice(kinds, 1, None)))
     return KINDS_AT_ONCE if changes > KINDS_AT_ONCE else PLAIN_AT_ONCE

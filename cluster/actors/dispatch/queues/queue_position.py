@@ -40,22 +40,25 @@ def _encloses(entry: QueueEntry, job: Job) -> bool:
     """Return whether the job lies in the entry's id range, and has its priority and due time."""
     if not entry.id <= job.id < entry.end:
         return False
-    return (entry.kind.spec.priority, entry.run_at_ms) == (job.kind.spec.priority, job.run_at_ms)
+    return (entry.spec_row.spec.priority, entry.run_at_ms) == (
+        job.spec_row.spec.priority,
+        job.run_at_ms,
+    )
 
 
-def stands_in(lane: Lane, job: Job) -> bool:
+def is_still_in_lane(lane: Lane, job: Job) -> bool:
     """Return whether a job that was in the lane still is, given that jobs leave only at the
     front."""
-    entries = lane.level(job.kind.spec.priority)
+    entries = lane.level(job.spec_row.spec.priority)
     return bool(entries) and due_key_of(entries[0]) <= (job.run_at_ms, job.id)
 
 
 def _index(lane: Lane, priority: float, entries: deque[QueueEntry], job: Job) -> int:
     """Count the entries of a level that sort before the job."""
     if isinstance(lane, RankedLane):
-        return lane.at_of(priority, entries, job)
-    if priority != job.kind.spec.priority:
-        return len(entries) if priority < job.kind.spec.priority else 0
+        return lane.position_of(priority, entries, job)
+    if priority != job.spec_row.spec.priority:
+        return len(entries) if priority < job.spec_row.spec.priority else 0
     return bisect_left(entries, (job.run_at_ms, job.id), key=due_key_of)
 
 
@@ -88,13 +91,13 @@ class StartRate:
         if at_ms > self._at_ms:
             if waits or self._waited_ms:
                 self._waited_ms = self._waited(at_ms, due_ms if waits else at_ms)
-            left = self._left(at_ms)
+            left = self._decay_factor(at_ms)
             self._started, self._waiting = self._started * left, self._waiting * left
             self._at_ms = at_ms
         self._started += started
         self._waiting += started if waits else 0
 
-    def _left(self, at_ms: int) -> float:
+    def _decay_factor(self, at_ms: int) -> float:
         """Return the decay factor from the last update until `at_ms`."""
         return float(0.5 ** (max(at_ms - self._at_ms, 0) / HALF_LIFE_MS))
 
@@ -103,14 +106,14 @@ class StartRate:
         `due_ms`."""
         newest_ms = max(now_ms - max(self._at_ms, due_ms), 0)
         newest = TOTAL_WEIGHT_MS * (1 - 0.5 ** (newest_ms / HALF_LIFE_MS))
-        return float(self._waited_ms * self._left(now_ms) + newest)
+        return float(self._waited_ms * self._decay_factor(now_ms) + newest)
 
     def turn_ms(
         self, before: int, now_ms: int, due_ms: int, share: float = 1.0
     ) -> tuple[int, int] | None:
         """Estimate the median and the 90th percentile of the wait behind `before` jobs, which get
         the fraction `share` of all starts. Return None if there is too little data."""
-        left = self._left(now_ms)
+        left = self._decay_factor(now_ms)
         started, time_ms = self._waiting * left, self._waited(now_ms, due_ms)
         if started < KNOWN_MIN:
             started, time_ms = self._started * left, TOTAL_WEIGHT_MS

@@ -24,15 +24,15 @@ from cluster.actors.dispatch.queues.lane_heaps import (
     AnyLane,
     LaneHeaps,
     OvertakeWindow,
+    headroom_of,
     is_empty,
-    room_of,
 )
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Lane
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
     Arrival,
     Arrivals,
-    kind_of,
+    spec_row_of,
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
 from cluster.machine.access.tenant_task_names import OF_TENANT
@@ -81,7 +81,7 @@ def by_level(
     """Group the entries that are still ready by lane and priority."""
     found, needs = defaultdict[Level, list[QueueEntry]](list), partial(needs_of, keyed)
     for entry in entries:
-        lane, priority = entry.kind.lane, entry.kind.spec.priority
+        lane, priority = entry.spec_row.lane, entry.spec_row.spec.priority
         if entry.state == READY:
             for job_needs, part in queued(entry).parts(needs):
                 found[lane, job_needs, priority].append(part)
@@ -105,15 +105,15 @@ class RequirementLanes(dict[Wants, KeyedLane]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._gone, self._gone_max = 0, STALE_ROWS_MIN  # Counts possibly stale jobs.
+        self._stale_count, self._stale_max = 0, STALE_ROWS_MIN  # Counts possibly stale jobs.
         self._left = 0
-        self._kept_max = KEPT_MIN  # At this many lanes, the empty ones are dropped.
+        self._prune_threshold = KEPT_MIN  # At this many lanes, the empty ones are dropped.
         self._unseen: list[KeyedLane] = []
 
     def __setitem__(self, wants: Wants, lane: KeyedLane) -> None:
-        if len(self) >= self._kept_max:
+        if len(self) >= self._prune_threshold:
             self.drop_empty()
-            self._kept_max = 2 * len(self) + KEPT_MIN
+            self._prune_threshold = 2 * len(self) + KEPT_MIN
         super().__setitem__(wants, lane)
 
     def drop_empty(self) -> None:
@@ -123,16 +123,16 @@ class RequirementLanes(dict[Wants, KeyedLane]):
     def trim(self, gone: int) -> None:
         """Record that `gone` jobs have left unknown lanes. When half of the jobs may be stale,
         compact all lanes, a few per call."""
-        self._gone += gone
-        if self._gone > self._gone_max and not self._unseen:
-            self._gone = self._left = 0
+        self._stale_count += gone
+        if self._stale_count > self._stale_max and not self._unseen:
+            self._stale_count = self._left = 0
             self._unseen = [*self.values()]
         checks = CHECKS_AT_ONCE
         while self._unseen and checks > 0:
             lane = self._unseen.pop()
             checks -= 1 + sum(map(len, lane.lines()))
             self._left += lane.compact()
-            self._gone_max = max(self._left // 2, STALE_ROWS_MIN)
+            self._stale_max = max(self._left // 2, STALE_ROWS_MIN)
 
 
 class LaneTable(dict[LaneKey, T]):
@@ -209,41 +209,44 @@ class ReadyQueues:
         self._functions = Functions()  # The state's own table.
         self._held = BlockedLanes()
         self._paces = StartRates()
-        self.room: Headroom | None = None  # The free capacity under limits, or None if none apply.
+        # The free capacity under limits, or None if none apply.
+        self.headroom: Headroom | None = None
         self._groups: tuple[bool, frozenset[str]] | None = None  # The inputs of `fair_share`.
         self.fair_share: FairShare | None = None  # Set while there are tenants or queue weights.
         self.sticky: dict[str, str] = {}  # See `Headroom.sticky`.
         # In an overload, jobs with this priority number or a higher one wait.
-        self.held_from: int | None = None
+        self.held_from_priority: int | None = None
         self.version = 0
         self._news: list[AnyLane] = []  # Lanes whose first job may have changed.
         self._served = LaneListeners()
 
-    def watch(self, state: State, room: Headroom) -> None:
+    def watch(self, state: State, headroom: Headroom) -> None:
         """Start enforcing limits. `state` is the state whose effects will be fed in."""
-        self._keys, self._held.room = state.tables.job_keys, room
+        self._keys, self._held.headroom = state.tables.job_keys, headroom
         self._functions = state.tables.functions
         self._held.keyed = self._keys.jobs
         self._refresh_limits()
 
     def _refresh_limits(self) -> None:
-        room = self._held.room
-        self.room = self._held.limits = room if room is not None and room.is_limited else None
-        self.sticky = self.room.sticky if self.room is not None else {}
-        groups = None if room is None else (room.has_weights, room.tenants)
+        headroom = self._held.headroom
+        self.headroom = self._held.limits = (
+            headroom if headroom is not None and headroom.is_limited else None
+        )
+        self.sticky = self.headroom.sticky if self.headroom is not None else {}
+        groups = None if headroom is None else (headroom.has_weights, headroom.tenants)
         if groups != self._groups:
             self._groups = groups
             self.version += 1
-        if room is None or not (room.has_weights or room.tenants):
+        if headroom is None or not (headroom.has_weights or headroom.tenants):
             self.fair_share = None
         elif self.fair_share is None:
-            self.fair_share = FairShare(room)
+            self.fair_share = FairShare(headroom)
 
     def begin_round(self, now_ms: int) -> None:
         """Start a round: add the next batch of new jobs, and unpark jobs whose rate limit
         reopened."""
         self._add_arrivals()
-        if self._held.room is not None and self._held.room.has_new_tenants():
+        if self._held.headroom is not None and self._held.headroom.has_new_tenants():
             self._refresh_limits()
         self._held.begin_round(now_ms)
 
@@ -252,9 +255,9 @@ class ReadyQueues:
         """When the next rate limit reopens: 0 for never, or 1 if there is more work right now."""
         return 1 if self._arrivals else self._held.opens_ms
 
-    def settle(self, job_ids: Sequence[int]) -> None:
+    def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Release the capacity reserved for these jobs, whose outcome the state now shows."""
-        self._held.settle(job_ids)
+        self._held.clear_in_flight(job_ids)
 
     def prepare(self, state: State) -> Callable[[], None]:
         """Build new queues from a state that is not in use yet, such as a loaded snapshot. This may
@@ -267,7 +270,7 @@ class ReadyQueues:
             self._controls, self._keys, self._keyed = new._controls, new._keys, new._keyed
             self._placed, self._news, self._functions = new._placed, new._news, new._functions
             self._arrivals.clear()
-            new._held.room, self._held = self._held.room, new._held
+            new._held.headroom, self._held = self._held.headroom, new._held
             self._refresh_limits()
             for lane in self._all_keyed():
                 lane.reorder_shares()
@@ -345,32 +348,32 @@ class ReadyQueues:
             entries = [each for each in entries if not self._enter(each)]
         if len(entries) > MANY and (not keyed or none_in(keyed, entries)):
             levels: dict[tuple[tuple[str, str], int], list[Arrival]] = {}
-            for kind, like in groupby(entries, key=kind_of):
-                levels.setdefault((kind.lane, kind.spec.priority), []).extend(like)
+            for spec_row, like in groupby(entries, key=spec_row_of):
+                levels.setdefault((spec_row.lane, spec_row.spec.priority), []).extend(like)
             for (key, priority), some in levels.items():
                 self._lane(key).add_all(priority, some)
             return
         for entry in entries:
             if entry.state != READY:
                 continue  # The log entry that created the job has assigned it, too.
-            kind = entry.kind
+            spec_row = entry.spec_row
             if keyed and self._add_keyed(entry, keyed):
                 continue
-            if lane is None or kind is not last_kind:
-                lane, last_kind = self._lane(kind.lane), kind
+            if lane is None or spec_row is not last_kind:
+                lane, last_kind = self._lane(spec_row.lane), spec_row
             lane.add(entry)
 
     def _enter(self, entry: Arrival) -> bool:
         """Add a resuming durable function ahead of new jobs, and return whether that was done.
         Functions with keys, or in a queue with its own order, get no such preference."""
         if self._functions.is_away(entry.id, entry.attempt) and entry.id not in self._keys.jobs:
-            return self._lane(entry.kind.lane).enter(queued(entry))
+            return self._lane(entry.spec_row.lane).enter(queued(entry))
         return False
 
     def _add_keyed(self, entry: Arrival, keyed: Mapping[int, KeyRow]) -> bool:
         """Add an entry to keyed lanes. Return False, and add nothing, if none of its jobs has
         keys."""
-        lane = entry.kind.lane
+        lane = entry.spec_row.lane
         if keyed.keys().isdisjoint(entry.ids()):
             return False
         if not self._keys.placed and all(map(keyed.__contains__, entry.ids())):
@@ -418,7 +421,7 @@ class ReadyQueues:
         return chain.from_iterable(lanes.values() for lanes in self._placed.values())
 
     @property
-    def is_behind(self) -> bool:
+    def has_more_work(self) -> bool:
         """Whether this round's sorting budget is used up, so that lanes may be hiding startable
         jobs."""
         return self._held.scan_budget <= 0
@@ -460,7 +463,7 @@ class ReadyQueues:
     def _trim(self, jobs: Iterable[Job], times: int = 1, started_ms: int = 0) -> None:
         """Account for jobs that are no longer ready. Each row stands for `times` similar jobs. If
         `started_ms` is set, also record them in the lane's start rate."""
-        for kind, run in groupby(jobs, key=kind_of):
+        for kind, run in groupby(jobs, key=spec_row_of):
             some = list(run)
             lane, gone = self._lanes.get(kind.lane), len(some) * times
             if lane is not None:
@@ -476,18 +479,26 @@ class ReadyQueues:
         """Count the jobs with the same queue, task and keys that are ahead of this ready job."""
         row = self._keys.jobs.get(job.id)
         if row is not None:
-            return self._keyed_lane(job.kind.lane, row.wants).before(row, job)
-        return jobs_before(lane, job) if (lane := self._lanes.get(job.kind.lane)) is not None else 0
+            return self._keyed_lane(job.spec_row.lane, row.wants).before(row, job)
+        return (
+            jobs_before(lane, job)
+            if (lane := self._lanes.get(job.spec_row.lane)) is not None
+            else 0
+        )
 
     def turn_ms(self, job: Job, before: int, now_ms: int) -> tuple[int, int] | None:
         """Estimate the job's wait with `StartRate.turn_ms`. A job in a line gets its keys' share of
         starts."""
-        pace = self._paces.get(job.kind.lane)
+        pace = self._paces.get(job.spec_row.lane)
         if pace is None:
             return None
-        row, key, room = self._keys.jobs.get(job.id), job.kind.lane, self._held.room
-        is_apart = row is not None and self._keyed_lane(key, row.wants).holds_apart(row, job)
-        share = room.share(key, row) if row is not None and is_apart and room is not None else 1.0
+        row, key, headroom = self._keys.jobs.get(job.id), job.spec_row.lane, self._held.headroom
+        is_apart = row is not None and self._keyed_lane(key, row.wants).is_in_key_line(row, job)
+        share = (
+            headroom.share(key, row)
+            if row is not None and is_apart and headroom is not None
+            else 1.0
+        )
         return pace.turn_ms(before, now_ms, job.run_at_ms, share)
 
     def lanes(self) -> Iterable[Lane]:
@@ -566,11 +577,11 @@ class ReadyQueues:
 
     def waits(self, lane: AnyLane) -> int:
         """Return how many jobs of the lane could be taken now, stale ones included."""
-        if self.room is None or not lane:
+        if self.headroom is None or not lane:
             return len(lane)
-        return min(len(lane), room_of(self.room, lane))
+        return min(len(lane), headroom_of(self.headroom, lane))
 
-    def starts_at_once(self, queue: str, name: str, count: int) -> bool:
+    def can_start_now(self, queue: str, name: str, count: int) -> bool:
         """Return whether `count` new jobs would be first in their lane, with nothing blocking
         them."""
         key = queue, name
@@ -580,11 +591,11 @@ class ReadyQueues:
             return False
         if self._arrivals:
             return False
-        if self.room is not None and not self.room.has_for_new(key, count):
+        if self.headroom is not None and not self.headroom.has_for_new(key, count):
             return False  # The dispatcher works out how many can start.
-        return not self.held_from and self.may_start(queue, name)
+        return not self.held_from_priority and self.may_start(queue, name)
 
-    def give_back(self, jobs: Sequence[Job]) -> None:
+    def requeue(self, jobs: Sequence[Job]) -> None:
         """Return taken but unassigned jobs to their old positions. The order of calls does not
         matter."""
         for shares in self.fair_share.shares() if self.fair_share is not None else ():
@@ -593,9 +604,9 @@ class ReadyQueues:
         for job in jobs:
             row = self._keys.jobs.get(job.id) if self._keys.jobs else None
             if job.state == READY and row is not None:
-                lane = self._keyed_lane(job.kind.lane, row.wants)
-                lane.put_back(job.kind.spec.priority, row, [job])
+                lane = self._keyed_lane(job.spec_row.lane, row.wants)
+                lane.put_back(job.spec_row.spec.priority, row, [job])
             elif job.state == READY:
-                levels.setdefault((job.kind.lane, job.kind.spec.priority), []).append(job)
+                levels.setdefault((job.spec_row.lane, job.spec_row.spec.priority), []).append(job)
         for (key, priority), taken in levels.items():
             self._lane(key).put_back(priority, taken)

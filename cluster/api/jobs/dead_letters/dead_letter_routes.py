@@ -6,13 +6,13 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_asked
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Call, Query, Routes
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.dead_letters import grouping_by_cause as failures
 from cluster.api.jobs.dead_letters.grouping_by_cause import DeadLettersQuery, filter_of
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
@@ -56,7 +56,7 @@ class GroupsQuery(DeadLettersQuery, forbid_unknown_fields=True, frozen=True):
 async def list_dead(call: Call[None, DeadLettersQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
     before_id = decode_cursor(query.cursor)
-    if filter_of(query) != DeadFilterRequest() or WHO.get().queues:
+    if filter_of(query) != DeadFilterRequest() or PRINCIPAL.get().queues:
         found = await _fitting(services, query, before_id)
     else:
         found = views.dead_jobs(services.raft.state, JobFilter(), before_id, query.limit + 1)
@@ -106,7 +106,7 @@ async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
 async def get_dead(call: Call[None, Query]) -> wire.JobView:
     job_id = parse_job_id(call.path("job_id"))
     view = views.job(call.services.raft.state, job_id)
-    if view is None or view.state != lifecycle.FAILED or not WHO.get().sees(view.spec.queue):
+    if view is None or view.state != lifecycle.FAILED or not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     return job_response(call.services, view)
 
@@ -148,7 +148,7 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     valid = chosen.valid()
     command = retry_command(services, valid, request)
     command = with_failed_steps(services, command, request.failed_steps)
-    async with room_for_jobs(services, len(valid)):
+    async with reserve_job_quota(services, len(valid)):
         undo = await open_undo(services, "replay dead letters", len(valid), request.undo)
         command = replace(command, undo_id=undo.id)
         if request.payload_merge:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
 from cluster.api.access.payload_redaction import sees_errors
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import only_own
 from cluster.api.access.response_decryption import plain_text
 from cluster.api.access.tenant_name_prefixes import with_tenant
@@ -180,7 +180,7 @@ class Scans:
     ) -> T:
         """Returns the cached result for the query `asked`, or runs `scan` and caches its result."""
         clock = services.clock
-        asked = WHO.get().queues, sees_errors(), asked  # cached per set of permissions
+        asked = PRINCIPAL.get().queues, sees_errors(), asked  # cached per set of permissions
         async with self._lock:
             mark = views.dead_mark(services.raft.state)
             known = self._known.get(asked)

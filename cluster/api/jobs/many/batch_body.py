@@ -16,7 +16,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from msgspec.structs import replace
 
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.errors import ProblemError
 from cluster.api.http.chunked_json import CHUNK_BYTES, read_in_chunks
 from cluster.api.http.request_body_decoding import (
@@ -45,7 +45,7 @@ from quorate.wire.bulk_operations import (
     BatchRequest,
 )
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, given
+from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
 
 # -- homogeneous batch -----------------------------------------------------------------------------
 # Optimises homogeneous batches, the common case in which jobs differ only in their payloads.
@@ -79,8 +79,8 @@ def cache_last_spec(make: MakeGroup) -> MakeGroup:
 
     def group(head: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
         nonlocal asked, spec
-        who = WHO.get()
-        asks = head, who.prefix, who.label, settings
+        principal = PRINCIPAL.get()
+        asks = head, principal.prefix, principal.label, settings
         if spec is not None and asks == asked:
             return JobGroup(spec, [])
         made = make(head, now_ms, settings)
@@ -113,7 +113,7 @@ class CompactBatch:
         texts = [*map(bytes, self._payloads)]
         if not texts or max(map(len, texts)) > bytes_max:
             return None
-        return [*map(given, texts)] if ABSENT in texts else texts
+        return [*map(mark_explicit_null, texts)] if ABSENT in texts else texts
 
     def as_requests(self) -> list[JobRequest]:
         return [replace(self.head, payload=payload) for payload in self._payloads]

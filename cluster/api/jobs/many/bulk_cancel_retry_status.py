@@ -22,7 +22,7 @@ from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, refusal
 from cluster.api.http.forwarding import SESSION
-from cluster.api.jobs.admission import room_for_jobs
+from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
@@ -159,7 +159,7 @@ async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
     if call.body.dry_run:
         return await _dry_run(services, chosen, command)
     valid = chosen.valid()
-    async with room_for_jobs(services, len(valid)):
+    async with reserve_job_quota(services, len(valid)):
         undo = await open_undo(services, "retry jobs", len(valid), call.body.undo)
         command = replace(command, undo_id=undo.id)
         codes = await propose_in_parts(services, lambda part: replace(command, job_ids=part), valid)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import WHO
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import only_own, require_asked
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -37,20 +37,20 @@ class HeldQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 async def count_jobs(call: Call[None, FailuresQuery]) -> CountAnswer:
     """`failed` counts dead letters. With `consistency=stale` and very many dead letters, that count
     may be a few seconds old."""
-    query, state, who = call.query, call.services.raft.state, WHO.get()
+    query, state, principal = call.query, call.services.raft.state, PRINCIPAL.get()
     require_asked(with_tenant(query.queue))
     noted = search_of(query.metadata, query.description)
     wanted = JobFilter("", with_tenant(query.queue), query.name, query.tag, notes=noted)
     if query.error or query.group:
         return CountAnswer(0, 0, await _failed(call))
     failed = views.dead_count(state)
-    if failed and (who.queues or wanted != JobFilter()):
+    if failed and (principal.queues or wanted != JobFilter()):
         failed = await _failed(call)
     kinds = await kinds_of(call.services, wanted) if wanted.name or wanted.tag else None
     if noted is not None:
         pending = await _live(call.services, wanted, "pending")
         return CountAnswer(pending, await _live(call.services, wanted, "running"), failed)
-    live = views.live_counts(call.services.raft.state, wanted, who.sees, kinds)
+    live = views.live_counts(call.services.raft.state, wanted, principal.sees, kinds)
     return CountAnswer(*live, failed)
 
 
@@ -87,11 +87,11 @@ async def _failed(call: Call[None, FailuresQuery]) -> int:
 async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
     """The largest groups come first. Jobs that only wait for a free slot or for a limit are not
     listed, because they start without intervention."""
-    services, found, who = call.services, list[HeldJobs](), WHO.get()
+    services, found, principal = call.services, list[HeldJobs](), PRINCIPAL.get()
     state, slices = services.raft.state, Slices(services.clock)
     for lane in list(services.ready.lanes()):  # Copy, because the lanes change during awaits.
         await slices.step()
-        if lane.head() is None or not who.sees(lane.queue):
+        if lane.head() is None or not principal.sees(lane.queue):
             continue
         facts = views.gate_facts(state, lane.queue, lane.name)
         known = Facts(facts.is_queue_paused, facts.is_name_paused, facts.is_offered)
@@ -101,7 +101,7 @@ async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
     places: dict[tuple[str, str], RequirementChecker] = {}
     for placed in list(services.ready.all_placed()):
         await slices.step()
-        if placed.wants is None or placed.head() is None or not who.sees(placed.queue):
+        if placed.wants is None or placed.head() is None or not principal.sees(placed.queue):
             continue
         if not views.gate_facts(state, *placed.key).is_offered:
             continue  # already reported with the lanes above

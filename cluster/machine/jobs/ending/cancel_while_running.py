@@ -68,7 +68,7 @@ def end_run(state: State, job_id: int) -> None:
         state.runs_ended.append(row.letter.job)
 
 
-def has_stopped(state: State, job_id: int, attempt: int, worker_id: int) -> None:
+def record_stopped(state: State, job_id: int, attempt: int, worker_id: int) -> None:
     """Release a cancelled job's resources if this report is for its stopping attempt. `worker_id` 0
     accepts any worker."""
     row = state.tables.stopping.by_job.get(job_id)
@@ -92,6 +92,6 @@ def _release_resources(state: State, row: Stopping) -> None:
     state.leave_worker(job)
     tables.count(job, lifecycle.RUNNING, -1)
     tables.job_keys.drop(job.id)
-    tables.job_keys.freed.append(Subject("queue", job.kind.spec.queue))
-    tables.release_spec(job.kind)
+    tables.job_keys.freed.append(Subject("queue", job.spec_row.spec.queue))
+    tables.release_spec(job.spec_row)
     state.attempts_stopped.append(row)

@@ -15,7 +15,7 @@ from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import CORRECTIONS, RELAYS, REPAIRS
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
-from cluster.machine.jobs.ending.cancel_while_running import has_stopped
+from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.keys.limit_key_table import ask_release
 from cluster.machine.jobs.per_job_cost_totals import WASTED, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
@@ -88,7 +88,7 @@ def _held(
     ):
         return job
     refused.append(job_id)
-    has_stopped(state, job_id, attempt, worker_id)
+    record_stopped(state, job_id, attempt, worker_id)
     return None
 
 
@@ -185,7 +185,7 @@ def may_be_lost_again(job: Job) -> bool:
 
 def _requeue(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
     """Requeue the job, either as ready or to be retried at `run_at_ms`."""
-    job = _wait_again(state, job, run_at_ms)
+    job = _requeued_row(state, job, run_at_ms)
     if run_at_ms <= state.now_ms:
         state.make_ready(job, RELEASE[job.state], effects)
         return
@@ -198,7 +198,7 @@ def _requeue(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
 def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
     """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
     earlier deadline is handled by its own timer."""
-    state.tables.job_keys.freed.append(Subject("queue", job.kind.spec.queue))
+    state.tables.job_keys.freed.append(Subject("queue", job.spec_row.spec.queue))
     if state.tables.workers.rates:
         charge_failed_attempt(state, job)
     _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
@@ -227,7 +227,7 @@ def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Resu
     return Settled(refused) if refused else NONE_REFUSED
 
 
-def _wait_again(state: State, job: Job, run_at_ms: int) -> Job:
+def _requeued_row(state: State, job: Job, run_at_ms: int) -> Job:
     """Return a new row for a requeued job and restart its queue timeout, which is the distance
     between its old due time and expiry. Below level REPAIRS a requeued job does not expire."""
     job, extra = state.take_back(job), job.extra

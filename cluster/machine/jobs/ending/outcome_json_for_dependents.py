@@ -68,7 +68,7 @@ def outcome_json(finished: Finished) -> bytes:
     return encode_outcome(
         JobEnd(
             str(job.id),
-            job.kind.spec.name,
+            job.spec_row.spec.name,
             lifecycle.STATUS[job.state],
             job.attempt,
             finished.error_type or None,

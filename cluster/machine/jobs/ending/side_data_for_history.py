@@ -39,7 +39,7 @@ def needs_of(tables: Tables, job_id: int) -> Needs | KeyRow | None:
     return Needs(turn.locks, None if row is None else row.keys)
 
 
-def finder(tables: Tables) -> Callable[[int], Needs | KeyRow | None] | None:
+def needs_lookup(tables: Tables) -> Callable[[int], Needs | KeyRow | None] | None:
     """Return a function that looks up a job's keys and locks, or None if no job has any."""
     if tables.lock_queues.by_job:
         return partial(needs_of, tables)

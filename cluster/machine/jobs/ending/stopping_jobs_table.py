@@ -121,8 +121,8 @@ class StoppingJobs:
                     f"the snapshot is inconsistent: job {job_id} is recorded as stopping, but it "
                     "has no worker or is also among the pending and running jobs"
                 )
-            job.kind = tables.intern(job.kind.spec)
-            job.kind.jobs += 1
+            job.spec_row = tables.intern_spec(job.spec_row.spec)
+            job.spec_row.jobs += 1
             tables.count(job, lifecycle.RUNNING, +1)
             if (keys := tables.job_keys.jobs.get(job_id)) is not None:
                 tables.job_keys.begin(keys, job.worker_id)

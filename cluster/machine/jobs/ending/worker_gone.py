@@ -24,7 +24,7 @@ from cluster.machine.jobs.ending.failed_attempts import (
     made_progress,
     may_be_lost_again,
 )
-from cluster.machine.jobs.per_job_cost_totals import share_slot, slots_shared
+from cluster.machine.jobs.per_job_cost_totals import record_slotless_time, slots_shared
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -51,7 +51,7 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
         if job is None:
             continue
         if slotless_ms:
-            share_slot(state, job, slotless_ms.get(job.started_ms, 0))
+            record_slotless_time(state, job, slotless_ms.get(job.started_ms, 0))
         if command.lost:
             end_attempt(
                 state, job, loss(state, job, command.reason, is_shared=command.is_shared), effects
@@ -119,7 +119,7 @@ def loss(
     `is_shared` means that something else may have caused the loss. It then counts as no failure,
     marked by an empty `error_type`, unless the job has no retries at all.
     """
-    max_retries, error_type = job.kind.spec.max_retries, "worker_lost"
+    max_retries, error_type = job.spec_row.spec.max_retries, "worker_lost"
     final = job.failures >= max_retries
     message = f"worker w{job.worker_id} was lost: {reason}"
     if made_progress(state, job):

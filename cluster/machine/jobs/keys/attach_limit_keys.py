@@ -57,7 +57,7 @@ def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> St
     if submitted.ids is None and len(rows) == len(new) and state.tables.jobs.holds_all(new):
         given = [row for row in rows if row is not None]
         if len(given) == len(rows) and table.jobs.keys().isdisjoint(new):
-            table.give_all(new, given)
+            table.attach_all(new, given)
             return True
     over: dict[int, KeySet] = {}
     for count, (job_id, row) in enumerate(zip(submitted.ids or new, rows, strict=False), 1):

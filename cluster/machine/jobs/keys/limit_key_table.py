@@ -291,7 +291,7 @@ class JobKeys:
         self.put(job_id, keys)
         self._leave(old)
 
-    def give_all(self, job_ids: range, rows: Sequence[KeyRow]) -> None:
+    def attach_all(self, job_ids: range, rows: Sequence[KeyRow]) -> None:
         """Attach rows to many jobs that have no keys yet."""
         self.jobs.update(zip(job_ids, rows, strict=True))
         for row in rows:

@@ -83,16 +83,16 @@ def hold_unique(state: State, key: str, job_id: int) -> None:
     state.tables.uniques[key] = UniqueRecord(job_id, 0)
 
 
-def can_hold_again(state: State, extra: JobExtra, job_id: int) -> bool:
+def can_reacquire(state: State, extra: JobExtra, job_id: int) -> bool:
     """Return whether a finished job may be restored under its unique key. It may if no other job
     holds the key, or if a live job is queued behind this one."""
     record, live = state.tables.uniques.get(extra.unique_key), state.tables.jobs
     if record is None or record.job_id == job_id:
         return True
-    return any(behind in live for behind in state.tables.dependents.behind(job_id))
+    return any(behind in live for behind in state.tables.dependents.queued_behind(job_id))
 
 
-def hold_again(state: State, key: str, job_id: int) -> None:
+def reacquire(state: State, key: str, job_id: int) -> None:
     record = state.tables.uniques.get(key)
     if record is None or record.job_id == job_id:
         hold_unique(state, key, job_id)

@@ -259,13 +259,13 @@ def create_later(
     if needs is None:
         return ids
     for job_id in ids:
-        _give_needs(state, job_id, needs)
+        _attach_needs(state, job_id, needs)
     if needs.locks:
         _release(state, Dependents(ids[0], len(ids), ()), effects)
     return ids
 
 
-def _give_needs(state: State, job_id: int, needs: Needs) -> None:
+def _attach_needs(state: State, job_id: int, needs: Needs) -> None:
     if needs.keys is not None:
         state.tables.job_keys.put(job_id, needs.keys)
     if needs.notes:
@@ -328,7 +328,7 @@ def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> Jo
     )
 
 
-def create_behind(
+def create_after(
     state: State, before: int, callback: Callback, outcome: bytes, effects: Effects
 ) -> int:
     """Create a callback job that starts after the job `before` has ended with any outcome."""
@@ -337,7 +337,7 @@ def create_behind(
     )
     (job_id,) = create_group(state, group, effects)
     if callback.needs is not None:
-        _give_needs(state, job_id, callback.needs)
+        _attach_needs(state, job_id, callback.needs)
     wait_ms = callback.queue_timeout_ms
     row = Dependents(job_id, 1, (before,), queue_timeout_ms=wait_ms, in_order=True)
     state.tables.dependents.put(row)

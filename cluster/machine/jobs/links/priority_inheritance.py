@@ -37,7 +37,7 @@ def raise_priority(
     ahead, raised = deque(job_ids), 0
     while ahead and raised < most:
         job = state.tables.jobs.get(ahead.popleft())
-        if job is None or job.kind.spec.priority <= priority:
+        if job is None or job.spec_row.spec.priority <= priority:
             continue
         if job.state not in PENDING:
             ahead += state.tables.callers.open_of(job.id)
@@ -46,7 +46,7 @@ def raise_priority(
         assert own is not None
         if own.state == lifecycle.READY:
             own = withdraw_ready_job(state, own, effects)
-        respec(state, own, replace(own.kind.spec, priority=priority))
+        respec(state, own, replace(own.spec_row.spec, priority=priority))
         ahead += waited_for(state, own.id)
         raised += 1
     return raised
@@ -60,18 +60,18 @@ def waited_for(state: State, job_id: int) -> list[int]:
 
 def respec(state: State, job: Job, spec: JobSpec) -> None:
     """Give a new spec to a pending job that is not ready."""
-    tables, old = state.tables, job.kind
+    tables, old = state.tables, job.spec_row
     if spec == old.spec:
         return
     tables.count(job, job.state, -1)
-    job.kind = tables.intern(spec)
-    job.kind.jobs += 1
+    job.spec_row = tables.intern_spec(spec)
+    job.spec_row.jobs += 1
     tables.count(job, job.state, +1)
     tables.release_spec(old)
     turn = tables.lock_queues.get(job.id)
     if turn is not None and turn.place:
         tables.lock_queues.leave(job.id)
-        tables.lock_queues.join(job.id, (*job.kind.lane, spec.priority), state.next_job_id)
+        tables.lock_queues.join(job.id, (*job.spec_row.lane, spec.priority), state.next_job_id)
         state.next_job_id += 1  # the position in the lock wait queue uses up a job id
         for name in turn.wants:
             state.lock_changed(name)

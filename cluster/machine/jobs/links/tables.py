@@ -62,7 +62,7 @@ class DependentTable(Rows[int, Dependents]):
         row: Dependents | None = self._rows.get(job_id)
         return row.open[0] if row is not None and row.in_order else 0
 
-    def behind(self, job_id: int) -> list[int]:
+    def queued_behind(self, job_id: int) -> list[int]:
         """Return the jobs that are queued behind this job, including those that ended while
         waiting."""
         return [watcher.id for watcher in self._watched.of(job_id) if watcher.kind == IN_ORDER]

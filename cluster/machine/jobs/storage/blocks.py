@@ -33,12 +33,12 @@ BLOCK_BYTES_MAX = 256 << 10
 
 
 class Block(Struct, gc=False):
-    """Jobs with consecutive ids from `id` on, except those marked in `gone`. The payload of job i
+    """Jobs with consecutive ids from `id` on, except those in `removed`. The payload of job i
     is `payloads[ends[i]:ends[i + 1]]`. `extra`, which usually holds time limits, applies to every
     job."""
 
     id: int
-    kind: SpecRow
+    spec_row: SpecRow
     payloads: bytes
     ends: Ends
     state: int
@@ -46,7 +46,7 @@ class Block(Struct, gc=False):
     run_at_ms: int
     live: int
     packed: int  # the number of live jobs when the blob was last compacted
-    gone: bytearray | None = None  # one byte per job; None: no job has left
+    removed: bytearray | None = None  # one byte per job; None: no job has left
     timer: Timer | None = None
     extra: JobExtra | None = None
     materialised: dict[int, Job] | None = None
@@ -66,42 +66,42 @@ class Block(Struct, gc=False):
         at = job_id - self.id
         if not 0 <= at < len(self.ends) - 1:
             return False
-        return self.gone is None or not self.gone[at]
+        return self.removed is None or not self.removed[at]
 
     def next_live(self, job_id: int) -> int:
         """Return the first id from `job_id` on that is still in the block, or 0."""
         at = job_id - self.id
-        if self.gone is not None:
-            at = self.gone.find(0, at)
+        if self.removed is not None:
+            at = self.removed.find(0, at)
             return self.id + at if at >= 0 else 0
         return job_id if at < len(self.ends) - 1 else 0
 
-    def next_gone(self, job_id: int, end: int) -> int:
+    def next_removed(self, job_id: int, end: int) -> int:
         """Return the first id from `job_id` on that has left the block, or `end` if none before it
         has."""
-        if self.gone is None:
+        if self.removed is None:
             return end
-        at = self.gone.find(1, job_id - self.id, end - self.id)
+        at = self.removed.find(1, job_id - self.id, end - self.id)
         return self.id + at if at >= 0 else end
 
     def around(self, job_id: int) -> range:
         """Return the longest range of ids around this job that are all still in the block."""
-        before = -1 if self.gone is None else self.gone.rfind(1, 0, job_id - self.id)
-        return range(self.id + before + 1, self.next_gone(job_id, self.end))
+        before = -1 if self.removed is None else self.removed.rfind(1, 0, job_id - self.id)
+        return range(self.id + before + 1, self.next_removed(job_id, self.end))
 
     def count(self, start: int, end: int) -> int:
         """Return how many jobs in [start, end) are still in the block."""
-        gone = self.gone
+        gone = self.removed
         return end - start if gone is None else gone.count(0, start - self.id, end - self.id)
 
     def ids(self) -> Iterator[int]:
         """Return the ids of the jobs in the block, in order."""
         ids = range(self.id, self.end)
-        return iter(ids) if self.gone is None else compress(ids, map((0).__eq__, self.gone))
+        return iter(ids) if self.removed is None else compress(ids, map((0).__eq__, self.removed))
 
     def ids_between(self, start: int, end: int) -> Iterator[int]:
         """Iterate over the ids in [start, end) that are still in the block."""
-        ids, gone = range(start, end), self.gone
+        ids, gone = range(start, end), self.removed
         if gone is None:
             return iter(ids)
         return compress(ids, map((0).__eq__, gone[start - self.id : end - self.id]))
@@ -109,7 +109,7 @@ class Block(Struct, gc=False):
     def run(self, ids: Sequence[int], at: int) -> list[int]:
         """Return the consecutive ids at the start of `ids[at:]` that are still in the block."""
         first = ids[at]
-        count = self.next_gone(first, min(first + len(ids) - at, self.end)) - first
+        count = self.next_removed(first, min(first + len(ids) - at, self.end)) - first
         # ids usually ascend, and then bisection finds the end
         if ids[at + count - 1] - first != count - 1:
             count = bisect_right(range(count), 0, key=lambda n: ids[at + n] - first - n)
@@ -150,7 +150,7 @@ class Block(Struct, gc=False):
             if self.left is None:
                 self.left = {}
             self.left.update(zip(ids, rows, strict=True))
-        self._mark_gone(ids)
+        self._mark_removed(ids)
         return rows
 
     def is_plain(self, ids: range) -> bool:
@@ -167,7 +167,7 @@ class Block(Struct, gc=False):
         at = ids.start - self.id
         ends = self.ends[at : at + len(ids) + 1]
         some = Slice(self.peek(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0)
-        self._mark_gone(ids)
+        self._mark_removed(ids)
         return some
 
     def start(
@@ -187,7 +187,7 @@ class Block(Struct, gc=False):
             for row, worker_id in zip(rows, worker_ids, strict=True):
                 row.state, row.attempt, row.timer = lifecycle.RUNNING, attempt, timer
                 row.worker_id, row.started_ms = worker_id, started_ms
-        self._mark_gone(ids)
+        self._mark_removed(ids)
         return rows
 
     def start_together(
@@ -202,14 +202,14 @@ class Block(Struct, gc=False):
         # a copy, so the block's blob can be freed first
         payloads = self.payloads[ends[0] : ends[-1]]
         like = Job(
-            ids[0], self.kind, self.payloads[ends[0] : ends[1]], lifecycle.RUNNING, self.created_ms,
-            self.run_at_ms, attempt, 0, worker_id, started_ms, timer,
+            ids[0], self.spec_row, self.payloads[ends[0] : ends[1]], lifecycle.RUNNING,
+            self.created_ms, self.run_at_ms, attempt, 0, worker_id, started_ms, timer,
         )  # fmt: skip
         materialised = self._leaving(ids)
         for row in materialised or ():
             row.state, row.attempt, row.timer = lifecycle.RUNNING, attempt, timer
             row.worker_id, row.started_ms = worker_id, started_ms
-        self._mark_gone(ids)
+        self._mark_removed(ids)
         return Slice(like, payloads, ends, ends[0], count, count, materialised)
 
     def _leaving(self, ids: Sequence[int]) -> list[Job] | None:
@@ -225,11 +225,11 @@ class Block(Struct, gc=False):
             return cast(list[Job], rows)
         return [row or self._rows([i])[0] for i, row in zip(ids, rows, strict=True)]
 
-    def _mark_gone(self, ids: Sequence[int]) -> None:
-        if self.gone is None:
-            self.gone = bytearray(len(self.ends) - 1)
+    def _mark_removed(self, ids: Sequence[int]) -> None:
+        if self.removed is None:
+            self.removed = bytearray(len(self.ends) - 1)
         at, count = ids[0] - self.id, len(ids)
-        self.gone[at : at + count] = b"\x01" * count
+        self.removed[at : at + count] = b"\x01" * count
         self.live -= count
         if 0 < self.live <= self.packed // PACK_FACTOR:
             self.pack()
@@ -244,8 +244,8 @@ class Block(Struct, gc=False):
         timer: Timer | None = None,
     ) -> list[Job]:
         like = Job(
-            0, self.kind, b"", self.state if state < 0 else state, self.created_ms, self.run_at_ms,
-            attempt, 0, 0, started_ms, timer,
+            0, self.spec_row, b"", self.state if state < 0 else state, self.created_ms,
+            self.run_at_ms, attempt, 0, 0, started_ms, timer,
         )  # fmt: skip
         rows = rows_like(like, ids, self.payloads_of(ids), like.state, worker_ids)
         extra = self.extra
@@ -261,11 +261,11 @@ class Block(Struct, gc=False):
 
     def packed_columns(self) -> tuple[bytes, Ends]:
         """Return the blob and offsets with empty payloads for the jobs that have left."""
-        if self.gone is None or self.live == self.packed:
+        if self.removed is None or self.live == self.packed:
             return self.payloads, self.ends
-        return packed(self.payloads, self.ends, self._runs_left(self.gone))
+        return packed(self.payloads, self.ends, self._remaining_ranges(self.removed))
 
-    def _runs_left(self, gone: bytearray) -> Iterator[tuple[int, int]]:
+    def _remaining_ranges(self, gone: bytearray) -> Iterator[tuple[int, int]]:
         """Yield the (start, end) index ranges of the jobs that are still in the block."""
         end = 0
         while (start := gone.find(0, end)) >= 0:

@@ -4,7 +4,7 @@ Each fast path has the signature of a plain function, which handles jobs one by 
 to that function as a decorator. Callers see only the plain function:
 
     @bulk_fast_paths.complete.before
-    def _complete(state, command, holders, effects): ...
+    def _complete(state, command, worker_ids, effects): ...
 
 If any job needs individual handling, or `State.uses_fast_paths` is false, the fast path returns
 None without any visible change, and the plain function runs.
@@ -28,7 +28,7 @@ from cluster.machine.command_results import Undone
 from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
 from cluster.machine.jobs.dead_letters import DeadJob, columns_of, for_many
-from cluster.machine.jobs.ending.side_data_for_history import finder
+from cluster.machine.jobs.ending.side_data_for_history import needs_lookup
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.storage import blocks, slices
@@ -39,7 +39,7 @@ from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.snapshot_columns import spread
 from cluster.machine.jobs.storage.waiting_job_ranges import Run
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE
-from cluster.machine.undo.before_image import BeforeImage, due_again_ms
+from cluster.machine.undo.before_image import BeforeImage, restored_due_ms
 from cluster.machine.undo.log import PAGE_BYTES, Undo, UndoPage
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class FastPath(Generic[P, R]):
     def __init__(self, attempt: Callable[P, R | None]) -> None:
         self.attempt = attempt
 
-    def before(self, plain: Callable[P, R]) -> Callable[P, R]:
+    def with_fallback(self, plain: Callable[P, R]) -> Callable[P, R]:
         """Decorate the plain function, so that it runs only if this fast path declines."""
 
         @wraps(plain)
@@ -75,7 +75,7 @@ class FastPath(Generic[P, R]):
         return either
 
     def before_steps(self, plain: Callable[P, Steps[R]]) -> Callable[P, Steps[R]]:
-        """Like `before`, for a plain function that yields to the event loop."""
+        """Like `with_fallback`, for a plain function that yields to the event loop."""
 
         @wraps(plain)
         def either(*args: P.args, **kwargs: P.kwargs) -> Steps[R]:
@@ -90,18 +90,18 @@ class FastPath(Generic[P, R]):
 
 @FastPath
 def complete(
-    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+    state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
 ) -> Completed | None:
     """Remove completed jobs from the table and from their workers, and report them. The caller
     updates counters and side tables."""
-    if len(holders) < BULK_JOBS_MIN or not state.uses_fast_paths:
+    if len(worker_ids) < BULK_JOBS_MIN or not state.uses_fast_paths:
         return None
     jobs, ids = state.tables.jobs, command.job_ids
-    if jobs.apart.in_slices and ids[0] not in jobs.rows:
-        if (runs := _complete_slices(state, command, holders, effects)) is not None:
+    if jobs.unordered.in_slices and ids[0] not in jobs.rows:
+        if (runs := _complete_slices(state, command, worker_ids, effects)) is not None:
             return [], set(), runs, []
-        jobs.apart.make_rows(ids)
-    return _complete_rows(state, command, holders, effects)
+        jobs.unordered.make_rows(ids)
+    return _complete_rows(state, command, worker_ids, effects)
 
 
 def may_stay_in_slice(tables: Tables, job_ids: Collection[int]) -> bool:
@@ -111,19 +111,19 @@ def may_stay_in_slice(tables: Tables, job_ids: Collection[int]) -> bool:
 
 
 def _complete_slices(
-    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+    state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
 ) -> Runs | None:
     """Complete jobs that are still in slices without creating rows. Returns (spec, timer, count)
     for each slice, or None, with nothing changed, if any job needs individual handling."""
     tables, ids = state.tables, command.job_ids
-    apart = tables.jobs.apart
+    apart = tables.jobs.unordered
     found = apart.slices_of(ids)
     if found is None or (command.logs and any(command.logs)) or not may_stay_in_slice(tables, ids):
         return None
     at = 0
     for some, count in found:
         start, at, worker_id = at, at + count, some.like.worker_id
-        by = holders[start:at]
+        by = worker_ids[start:at]
         if (
             command.attempts[start:at].count(some.like.attempt) < count
             or by.count(worker_id) + by.count(0) < count
@@ -141,15 +141,15 @@ def _complete_slices(
         ended = EndedRun(some.ended(), part, state.now_ms, outputs[start:at], spent=spent)
         effects.jobs_finished.add_lazy_run(ended.first(), count, ended)
     apart.drop_slices(ids, found)
-    return [(some.like.kind, some.like.timer, count) for some, count in found]
+    return [(some.like.spec_row, some.like.timer, count) for some, count in found]
 
 
 def _complete_rows(
-    state: State, command: CompleteJobs | CompleteMany, holders: list[int], effects: Effects
+    state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
 ) -> Completed | None:
     """Complete ordinary rows column by column."""
     tables, ids = state.tables, command.job_ids
-    rows = tables.jobs.home_of(ids[0])
+    rows = tables.jobs.part_holding(ids[0])
     try:  # all rows must be in one page, or the slow path is used
         jobs, own = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
     except KeyError:
@@ -161,11 +161,11 @@ def _complete_rows(
     at = 0
     # A comprehension reads attributes in half the time that `attrgetter` takes.
     shared = [
-        (j.kind, j.timer, j.worker_id, j.attempt, j.state, j.extra, j.started_ms) for j in jobs
+        (j.spec_row, j.timer, j.worker_id, j.attempt, j.state, j.extra, j.started_ms) for j in jobs
     ]
-    for (kind, timer, worker_id, attempt, job_state, extra, _), run in groupby(shared):
+    for (spec_row, timer, worker_id, attempt, job_state, extra, _), run in groupby(shared):
         start, at = at, at + len(list(run))
-        by, count = holders[start:at], at - start
+        by, count = worker_ids[start:at], at - start
         if (
             extra is not None
             or job_state not in COMPLETE
@@ -173,7 +173,7 @@ def _complete_rows(
             or by.count(worker_id) + (by.count(0) if worker_id else 0) < count
         ):
             return None
-        runs.append((kind, timer, count))
+        runs.append((spec_row, timer, count))
         places.append((start, at, worker_id))
     for start, at, worker_id in places:
         holder = tables.workers.get(worker_id)
@@ -183,7 +183,7 @@ def _complete_rows(
     for job in jobs:
         job.state = lifecycle.COMPLETED
     have_needs = has_any(tables.lock_queues.by_job, own) or has_any(tables.job_keys.jobs, own)
-    needs_of = finder(tables) if have_needs else None
+    needs_of = needs_lookup(tables) if have_needs else None
     logs, is_paid = command.logs, bool(tables.workers.rates)
     ended = effects.jobs_finished
     for start, at, _ in places:
@@ -221,7 +221,7 @@ def cancel(state: State, command: CancelJobs, effects: Effects) -> list[int] | N
     for block, ids in runs:
         some = block.leave_together(ids)
         state.tables.jobs.take_out(block, ids, None, state.timers)
-        tables.count_kind(block.kind, block.state, -len(ids))
+        tables.count_by_spec(block.spec_row, block.state, -len(ids))
         some.like.state = after = CANCEL[block.state]
         effects.jobs_withdrawn += [some.like] * len(ids)
         ended = EndedRun(
@@ -231,9 +231,9 @@ def cancel(state: State, command: CancelJobs, effects: Effects) -> list[int] | N
     # Queues must become idle in the order of the command, because the oldest idle one is removed.
     is_descending = job_ids[0] > job_ids[-1] and state.level >= ISOLATION
     for block, ids in runs[::-1] if is_descending else runs:
-        block.kind.jobs -= len(ids)
-        if not block.kind.jobs:
-            tables.forget_spec(block.kind)
+        block.spec_row.jobs -= len(ids)
+        if not block.spec_row.jobs:
+            tables.forget_spec(block.spec_row)
     state.totals.cancelled += len(job_ids)
     return [0] * len(job_ids)
 
@@ -301,20 +301,20 @@ def cancel_rows(
     own = {job.id for job in rows}
     if cleaning or len(own) < max(len(jobs), BULK_JOBS_MIN) or have_side_data(tables, own):
         return None
-    home, ids = tables.jobs.home_of(rows[0].id), [job.id for job in rows]
+    home, ids = tables.jobs.part_holding(rows[0].id), [job.id for job in rows]
     if not state.uses_fast_paths or not home.page_of(ids[0]).keys() >= own:
         return None
     home.drop(ids)
     at = 0
-    for _, run in groupby([(id(job.kind), job.state, id(job.timer)) for job in rows]):
+    for _, run in groupby([(id(job.spec_row), job.state, id(job.timer)) for job in rows]):
         first, count = rows[at], len(list(run))
         at += count
         if first.timer is not None:
             state.timers.drop(first.timer, count)
-        tables.count_kind(first.kind, first.state, -count)
-        first.kind.jobs -= count
-        if not first.kind.jobs:
-            tables.forget_spec(first.kind)
+        tables.count_by_spec(first.spec_row, first.state, -count)
+        first.spec_row.jobs -= count
+        if not first.spec_row.jobs:
+            tables.forget_spec(first.spec_row)
     for job in rows:
         job.state, job.timer = CANCEL[job.state], None
     state.totals.cancelled += len(rows)
@@ -396,13 +396,13 @@ def cancelled_runs(state: State, before_image: BeforeImage) -> list[_Cancelled]:
 
 
 def _restore_block(state: State, run: _Cancelled, lengths: list[int], effects: Effects) -> Block:
-    tables, count, due_ms = state.tables, len(run.ids), due_again_ms(state, run.run_at_ms)
+    tables, count, due_ms = state.tables, len(run.ids), restored_due_ms(state, run.run_at_ms)
     waiting = lifecycle.SCHEDULED if due_ms > state.now_ms else lifecycle.READY
-    kind = tables.intern(run.spec)
-    kind.jobs += count
-    tables.count_kind(kind, waiting, count)
+    spec_row = tables.intern_spec(run.spec)
+    spec_row.jobs += count
+    tables.count_by_spec(spec_row, waiting, count)
     block = Block(
-        run.ids.start, kind, b"".join(run.payloads), slices.ends_of(lengths), waiting,
+        run.ids.start, spec_row, b"".join(run.payloads), slices.ends_of(lengths), waiting,
         run.created_ms, due_ms, count, count,
     )  # fmt: skip
     tables.jobs.add_block(block)
@@ -416,7 +416,7 @@ def _restore_block(state: State, run: _Cancelled, lengths: list[int], effects: E
 def _report_undone(block: Block, run: _Cancelled, finished_ms: int, effects: Effects) -> None:
     """Report in the effects that the cancellation of these jobs was undone."""
     was = lifecycle.CANCELLED
-    like = Job(block.id, block.kind, run.payloads[0], was, run.created_ms, run.run_at_ms)
+    like = Job(block.id, block.spec_row, run.payloads[0], was, run.created_ms, run.run_at_ms)
     some = Slice(like, block.payloads, block.ends, 0, 0, 0)
     ended = EndedRun(some, run.ids, finished_ms, (), was, UNDONE)
     if not isinstance(effects.jobs_undone, Ended):  # Most batches need only a plain list.
@@ -449,22 +449,25 @@ def restore_rows(
     ):
         return None
     now_ms, at = state.now_ms, 0
-    for _, run in groupby([(id(job.kind), job.run_at_ms) for job in jobs]):
+    for _, run in groupby([(id(job.spec_row), job.run_at_ms) for job in jobs]):
         some = jobs[at : at + len(list(run))]
         at += len(some)
-        kind, due_ms = tables.intern(some[0].kind.spec), due_again_ms(state, some[0].run_at_ms)
-        kind.jobs += len(some)
+        spec_row, due_ms = (
+            tables.intern_spec(some[0].spec_row.spec),
+            restored_due_ms(state, some[0].run_at_ms),
+        )
+        spec_row.jobs += len(some)
         timer, after = None, lifecycle.READY
         if due_ms > now_ms:
             timer = state.timers.add(due_ms, DUE, [job.id for job in some])
             after = lifecycle.SCHEDULED
         for job in some:
-            job.kind, job.state, job.timer = kind, after, timer
+            job.spec_row, job.state, job.timer = spec_row, after, timer
             job.run_at_ms, job.worker_id, job.started_ms = due_ms, 0, 0
-        tables.count_kind(kind, after, len(some))
+        tables.count_by_spec(spec_row, after, len(some))
         if timer is None:
             effects.jobs_ready += some
-    tables.jobs.apart.put_run(ids, jobs)
+    tables.jobs.unordered.put_run(ids, jobs)
     state.totals.submitted += len(jobs)
     state.totals.uncancelled += len(jobs)
     return dict.fromkeys(ids, 0)

@@ -37,17 +37,19 @@ def shared_timers(jobs: JobTable) -> Iterator[tuple[Timer | None, int, int]]:
 
 def _check_rows(state: State) -> None:
     jobs = state.tables.jobs
-    for job_id, job in chain(jobs.rows.items(), jobs.apart.items()):
+    for job_id, job in chain(jobs.rows.items(), jobs.unordered.items()):
         assert job.id == job_id < state.next_job_id, f"job {job_id}: wrong id"
     assert list(jobs.rows) == sorted(jobs.rows), "job rows are not in id order"
     assert len(set(jobs)) == len(jobs), "a job is there twice"
 
 
 def _check_slices(jobs: JobTable) -> None:
-    places: list[object] = [*chain.from_iterable(map(dict.values, jobs.apart.by_number.values()))]
+    places: list[object] = [
+        *chain.from_iterable(map(dict.values, jobs.unordered.by_number.values()))
+    ]
     slices = {id(place): place for place in places if isinstance(place, Slice)}
     counts = Counter(id(place) for place in places if isinstance(place, Slice))
-    assert jobs.apart.in_slices == counts.total(), "jobs in slices"
+    assert jobs.unordered.in_slices == counts.total(), "jobs in slices"
     for some in slices.values():
         name = f"slice {some.like.id}"
         assert some.left == counts[id(some)], f"{name}: counts {some.left}"

@@ -86,13 +86,13 @@ class Kinds:
         return self._fitting
 
 
-def running(tables: Tables, kinds: list[SpecRow] | None) -> list[int]:
+def running(tables: Tables, spec_rows: list[SpecRow] | None) -> list[int]:
     """Return the ids of running jobs with these specs, or of all running jobs for None."""
     ids = [job_id for worker in tables.workers.values() for job_id in worker.running]
-    if kinds is None:
+    if spec_rows is None:
         return ids
-    rows, known = tables.jobs, {id(row) for row in kinds}
-    return [job_id for job_id in ids if id(rows[job_id].kind) in known]
+    rows, known = tables.jobs, {id(row) for row in spec_rows}
+    return [job_id for job_id in ids if id(rows[job_id].spec_row) in known]
 
 
 def job_ids(
@@ -112,7 +112,7 @@ def job_ids(
         if scan_limit is not None and len(tables.job_notes) > scan_limit:
             return None
         return at_once(job_ids_in_steps(state, wanted, before_id, limit, kinds))
-    if scan_limit is not None and len(tables.jobs.apart) > scan_limit:
+    if scan_limit is not None and len(tables.jobs.unordered) > scan_limit:
         return None
     fitting = (kinds or Kinds(state, wanted)).latest(state)
     top = min(before_id or state.next_job_id, state.next_job_id)
@@ -150,7 +150,7 @@ class Listing:
     def __init__(
         self,
         jobs: JobTable,
-        kinds: list[SpecRow] | None,
+        spec_rows: list[SpecRow] | None,
         states: Collection[int],
         scan_limit: int | None = None,
     ) -> None:
@@ -159,38 +159,45 @@ class Listing:
         self.is_cut = False
         self._scan_limit = scan_limit
         self._jobs = jobs
-        self._kinds = None if kinds is None else {id(row) for row in kinds}
+        self._kinds = None if spec_rows is None else {id(row) for row in spec_rows}
         self._states = states
         # The numbers of jobs with these specs that remain to be found in rows and in blocks.
-        self._left, self._in_left = len(jobs) - jobs.in_blocks, jobs.in_blocks
+        self._remaining_in_rows, self._remaining_in_blocks = (
+            len(jobs) - jobs.in_blocks,
+            jobs.in_blocks,
+        )
         if self._kinds is not None:
             blocks = jobs.blocks.values()
-            self._in_left = sum([block.live for block in blocks if id(block.kind) in self._kinds])
-            self._left = sum([row.jobs for row in kinds or ()]) - self._in_left
+            self._remaining_in_blocks = sum(
+                [block.live for block in blocks if id(block.spec_row) in self._kinds]
+            )
+            self._remaining_in_rows = (
+                sum([row.jobs for row in spec_rows or ()]) - self._remaining_in_blocks
+            )
 
     def below(self, top: int, next_id: int) -> Iterator[int]:
         """Iterate over the matching ids below `top`, in descending order."""
-        apart = self._apart(top)
+        apart = self._unordered(top)
         return merge(self._rows(top, next_id), apart, self._in_blocks(top), reverse=True)
 
-    def _apart(self, top: int) -> list[int]:
+    def _unordered(self, top: int) -> list[int]:
         kinds = self._kinds
         rows = [
             row
-            for row in self._jobs.apart.values()
-            if (kinds is None or id(row.kind) in kinds) and row.id < top
+            for row in self._jobs.unordered.values()
+            if (kinds is None or id(row.spec_row) in kinds) and row.id < top
         ]
-        self._left -= len(rows)
+        self._remaining_in_rows -= len(rows)
         return sorted([row.id for row in rows if row.state in self._states], reverse=True)
 
     def _rows(self, top: int, next_id: int) -> Iterator[int]:
         rows, kinds, states = self._jobs.rows, self._kinds, self._states
         for job_id in self._row_ids(top, next_id):
-            if self._left <= 0:
+            if self._remaining_in_rows <= 0:
                 return
             row = rows[job_id]
-            if kinds is None or id(row.kind) in kinds:
-                self._left -= 1
+            if kinds is None or id(row.spec_row) in kinds:
+                self._remaining_in_rows -= 1
                 if row.state in states:
                     yield job_id
 
@@ -206,23 +213,23 @@ class Listing:
     def _in_blocks(self, top: int) -> Iterator[int]:
         blocks = self._jobs.blocks
         for first in blocks.irange(maximum=top, inclusive=(True, False), reverse=True):
-            if self._in_left <= 0:
+            if self._remaining_in_blocks <= 0:
                 return
             block = blocks[first]
-            if self._kinds is None or id(block.kind) in self._kinds:
-                self._in_left -= block.live
+            if self._kinds is None or id(block.spec_row) in self._kinds:
+                self._remaining_in_blocks -= block.live
                 if block.state in self._states:
                     yield from reversed([*takewhile(top.__gt__, block.ids())])
 
     def in_steps(self, top: int, limit: int) -> Generator[None, None, list[int]]:
         """Return the first `limit` ids of `below`, yielding between chunks. Jobs may move from
-        blocks to `apart` during a yield, so blocks are scanned first."""
-        are_all_in_blocks = self._left <= 0
+        blocks to `unordered` during a yield, so blocks are scanned first."""
+        are_all_in_blocks = self._remaining_in_rows <= 0
         found, least = list(islice(self._in_blocks(top), limit)), 0
         if are_all_in_blocks:
             return found
         yield
-        apart = list(self._jobs.apart)
+        apart = list(self._jobs.unordered)
         for start in range(0, len(apart), PORTION):
             found += self._fitting(i for i in apart[start : start + PORTION] if least <= i < top)
             if len(found) > 2 * limit + PORTION:
@@ -258,7 +265,9 @@ class Listing:
         return [
             row.id
             for row in map(row_of, ids)
-            if row is not None and row.state in states and (kinds is None or id(row.kind) in kinds)
+            if row is not None
+            and row.state in states
+            and (kinds is None or id(row.spec_row) in kinds)
         ]
 
 
@@ -279,4 +288,4 @@ def still_fitting(state: State, ids: Iterable[int], wanted: JobFilter) -> list[i
 
 def _fits(job: Job | Block, wanted: JobFilter) -> bool:
     schedule_id = job.extra.schedule_id if job.extra is not None else ""
-    return wanted.matches(job.state, job.kind.spec) and wanted.fits(job.created_ms, schedule_id)
+    return wanted.matches(job.state, job.spec_row.spec) and wanted.fits(job.created_ms, schedule_id)

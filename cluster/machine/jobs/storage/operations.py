@@ -28,27 +28,27 @@ WAKE = lifecycle.transitions("due")
 def create(state: State, like: Job, payloads: list[bytes], effects: Effects) -> list[JobEntry]:
     """Store new jobs that equal `like` except for id and payload, and return their entries. They go
     into blocks of bounded size. A remainder, or jobs with large payloads, become rows."""
-    jobs, kind, made = state.tables.jobs, like.kind, list[JobEntry]()
+    jobs, spec_row, made = state.tables.jobs, like.spec_row, list[JobEntry]()
     shared, lengths = (like.state, like.created_ms, like.run_at_ms), [*map(len, payloads)]
     for start, end in pairwise(blocks.cuts(lengths)):
         ids, chunk = range(like.id + start, like.id + end), payloads[start:end]
         if len(ids) >= blocks.BLOCK_JOBS_MIN:
             if state.uses_fast_paths:
                 ends = slices.ends_of(lengths[start:end])
-                block = Block(ids[0], kind, b"".join(chunk), ends, *shared, len(ids), len(ids))
+                block = Block(ids[0], spec_row, b"".join(chunk), ends, *shared, len(ids), len(ids))
                 jobs.add_block(block)
                 made.append(block)
                 continue
             if like.state == lifecycle.READY:
                 at = len(effects.jobs_ready) + len(made)
                 state.ready_in_bulk.update(range(at, at + len(ids)))
-        rows = [Job(job_id, kind, text, *shared) for job_id, text in enumerate(chunk, ids[0])]
+        rows = [Job(job_id, spec_row, text, *shared) for job_id, text in enumerate(chunk, ids[0])]
         jobs.add_all(ids, rows)
         made += rows
     return made
 
 
-def ready_alone(state: State, effects: Effects, start: int) -> list[int]:
+def ready_individually(state: State, effects: Effects, start: int) -> list[int]:
     """Return the new jobs in `effects.jobs_ready[start:]` that were not created in bulk.
 
     The results of commands depend on the answer, so it must be the same without blocks. `create`
@@ -81,7 +81,7 @@ def _rows_due(state: State, due_ms: int, members: list[int], effects: Effects) -
         timer = job.timer
         if timer is None or timer.due_ms != due_ms:
             continue
-        queue = job.kind.queue
+        queue = job.spec_row.queue
         if job.state == lifecycle.SCHEDULED:
             queue.scheduled -= 1
         else:
@@ -97,10 +97,10 @@ def _blocks_due(state: State, due_ms: int, members: list[int], effects: Effects)
     for block in filter(None, map(state.tables.jobs.blocks.get, members)):
         if block.timer is None or block.timer.due_ms != due_ms:
             continue
-        state.tables.count_kind(block.kind, block.state, -block.live)
+        state.tables.count_by_spec(block.spec_row, block.state, -block.live)
         block.timer = None
         block.state = WAKE[block.state]
-        state.tables.count_kind(block.kind, block.state, block.live)
+        state.tables.count_by_spec(block.spec_row, block.state, block.live)
         effects.jobs_ready.append(block)
 
 
@@ -133,12 +133,12 @@ def discard(state: State, entry: JobEntry) -> list[int]:
     if (extra := entry.extra) is not None:
         for timer in filter(None, (extra.expire_timer, extra.deadline_timer)):
             state.timers.drop(timer, len(ids))
-    entry.gone, entry.live = bytearray(b"\x01") * (entry.end - entry.id), 0
+    entry.removed, entry.live = bytearray(b"\x01") * (entry.end - entry.id), 0
     tables.jobs.take_out(entry, ids, None, state.timers)
-    tables.count_kind(entry.kind, entry.state, -len(ids))
-    entry.kind.jobs -= len(ids)
-    if not entry.kind.jobs:
-        tables.forget_spec(entry.kind)
+    tables.count_by_spec(entry.spec_row, entry.state, -len(ids))
+    entry.spec_row.jobs -= len(ids)
+    if not entry.spec_row.jobs:
+        tables.forget_spec(entry.spec_row)
     return ids
 
 
@@ -152,7 +152,7 @@ def release(state: State, job: Job, counted_as: int) -> None:
         state.timers.release_extra(job.extra)
         tables.drop_run(job.extra.schedule_id, job.id)
     tables.count(job, counted_as, -1)
-    tables.release_spec(job.kind)
+    tables.release_spec(job.spec_row)
 
 
 def cancel_cost(state: State, job_ids: list[int]) -> int:

@@ -121,7 +121,7 @@ class Pages(Mapping[int, Job]):
         self._count = 0
 
 
-class Apart(Pages):
+class UnorderedJobs(Pages):
     """The unordered part of the job table, which also holds slices. Each job of a slice maps to the
     `Slice` until one of them is looked up, which creates rows for all of them.
 
@@ -268,7 +268,7 @@ class Apart(Pages):
             self.in_slices -= count
             some.left -= count
             if 0 < some.left <= some.packed // PACK_FACTOR:
-                some.pack(self._left(some))
+                some.pack(self._remaining_ids(some))
 
     def _end_first(self, some: Slice, count: int) -> None:
         first = some.ids_after[0]
@@ -281,12 +281,12 @@ class Apart(Pages):
             del self.closed[some.like.id]
 
     def _materialise(self, some: Slice) -> None:
-        ids = self._left(some)
+        ids = self._remaining_ids(some)
         self.put_run(ids, some.rows_left(ids))
         self.in_slices -= len(ids)
         some.left = 0
 
-    def _left(self, some: Slice) -> Sequence[int]:
+    def _remaining_ids(self, some: Slice) -> Sequence[int]:
         """Return the ids of the jobs that are still in the slice."""
         ids = some.ids_after
         if some.left == len(ids):

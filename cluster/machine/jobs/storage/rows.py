@@ -79,7 +79,7 @@ class Job(Struct, gc=False):
     """
 
     id: int
-    kind: SpecRow
+    spec_row: SpecRow
     payload: bytes
     state: int
     created_ms: int

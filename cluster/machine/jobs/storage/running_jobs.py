@@ -64,9 +64,9 @@ class StartedJobs(Struct, gc=False):
         """Return columns for each spec that has at least `jobs_min` jobs, and rows for the rest."""
         kinds: dict[int, list[Slice]] = {}
         for some in self.slices:
-            kinds.setdefault(id(some.like.kind), []).append(some)
+            kinds.setdefault(id(some.like.spec_row), []).append(some)
         many = {at: of for at, of in kinds.items() if sum([len(s.ids) for s in of]) >= jobs_min}
-        ungrouped = [some for some in self.slices if id(some.like.kind) not in many]
+        ungrouped = [some for some in self.slices if id(some.like.spec_row) not in many]
         return [*map(_columns, many.values())], StartedJobs(ungrouped).rows() if ungrouped else []
 
 
@@ -76,4 +76,4 @@ def _columns(same_spec: Sequence[Slice]) -> Columns:
         job_ids += some.ids
         attempts += repeat(some.like.attempt, len(some.ids))
         payloads += some.payloads_of(some.ids)
-    return same_spec[0].like.kind, job_ids, attempts, payloads
+    return same_spec[0].like.spec_row, job_ids, attempts, payloads

@@ -73,7 +73,7 @@ class Slice(Struct, gc=False):
         like, at = self.like, job_id - self.like.id
         payload = self.payloads[self.ends[at] - self.skipped : self.ends[at + 1] - self.skipped]
         return Job(
-            job_id, like.kind, payload, state, like.created_ms, like.run_at_ms, like.attempt, 0,
+            job_id, like.spec_row, payload, state, like.created_ms, like.run_at_ms, like.attempt, 0,
             like.worker_id, like.started_ms, like.timer,
         )  # fmt: skip
 
@@ -173,7 +173,7 @@ def rows_like(
         map(
             Job,
             ids,
-            repeat(like.kind),
+            repeat(like.spec_row),
             payloads,
             repeat(state),
             repeat(like.created_ms),

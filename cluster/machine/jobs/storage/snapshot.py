@@ -47,12 +47,12 @@ def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, Iterable[ob
     """Return the records of both sections. `specs` maps the `id()` of a spec to its position."""
     return {
         "blocks": (
-            [block_entry(block, specs[id(block.kind)]) for block in some]
+            [block_entry(block, specs[id(block.spec_row)]) for block in some]
             for some in lists_by_weight(jobs.blocks.values(), _block_weight)
         ),
         "jobs": (
-            job_columns(some, [specs[id(job.kind)] for job in some], rows is jobs.apart)
-            for rows in (jobs.rows, jobs.apart)
+            job_columns(some, [specs[id(job.spec_row)] for job in some], rows is jobs.unordered)
+            for rows in (jobs.rows, jobs.unordered)
             for some in lists_by_weight(rows.values(), weight)
         ),
     }
@@ -66,7 +66,7 @@ def block_entry(block: Block, spec: int) -> BlockEntry:
     blob, ends = block.packed_columns()
     extra = block.extra if block.extra is not None else NO_EXTRA
     return BlockEntry(
-        block.id, spec, blob, _ends_entry(ends), bytes(block.gone or b""), block.state,
+        block.id, spec, blob, _ends_entry(ends), bytes(block.removed or b""), block.state,
         block.created_ms, block.run_at_ms, extra.expires_at_ms, extra.deadline_ms, extra.logical,
     )  # fmt: skip
 
@@ -93,7 +93,7 @@ def _ends_of(entry: BlockEntry) -> Ends:
     return array("I", data if IS_NATIVE else struct.unpack(f"<{len(data) // 4}I", data))
 
 
-def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
+def block_of(entry: BlockEntry, spec_row: SpecRow, next_id: int) -> Block:
     """Rebuild a block from its snapshot entry. Raises ValueError if the entry is inconsistent."""
     if entry.state not in (lifecycle.READY, lifecycle.SCHEDULED):
         raise ValueError(
@@ -112,7 +112,7 @@ def block_of(entry: BlockEntry, kind: SpecRow, next_id: int) -> Block:
         raise ValueError("the snapshot has a block of jobs that were never created")
     gone = bytearray(entry.gone) if entry.gone else None
     return Block(
-        entry.id, kind, entry.payloads, ends, entry.state, entry.created_ms, entry.run_at_ms,
+        entry.id, spec_row, entry.payloads, ends, entry.state, entry.created_ms, entry.run_at_ms,
         live, live, gone,
     )  # fmt: skip
 
@@ -159,8 +159,8 @@ class JobLoader:
                 raise ValueError("the snapshot has blocks of jobs that overlap")
             self._last_id = block.end - 1
             table.add_block(block)
-            block.kind.jobs += block.live
-            state.tables.count_kind(block.kind, block.state, block.live)
+            block.spec_row.jobs += block.live
+            state.tables.count_by_spec(block.spec_row, block.state, block.live)
             bound(block, entry, state.timers)
             if block.state == lifecycle.SCHEDULED:
                 self._wait(BLOCK_DUE, block.run_at_ms).append(block.id)
@@ -168,8 +168,8 @@ class JobLoader:
     def _jobs(self, columns: JobColumns) -> None:
         table = self._state.tables.jobs
         expected = len(table) + len(columns.ids)
-        kinds = self._kinds(columns.specs, len(columns.ids))
-        rows = job_rows(columns, kinds)
+        spec_rows = self._spec_rows(columns.specs, len(columns.ids))
+        rows = job_rows(columns, spec_rows)
         self._put(columns, rows)
         if len(table) != expected or max(columns.ids, default=0) >= self._state.next_job_id:
             raise ValueError("the snapshot has a job twice or one that was never created")
@@ -177,7 +177,7 @@ class JobLoader:
         self._wait_columns(columns)
         self._add_extras(columns, rows)
 
-    def _kinds(self, specs: Column, count: int) -> Iterable[SpecRow]:
+    def _spec_rows(self, specs: Column, count: int) -> Iterable[SpecRow]:
         if isinstance(specs, int):
             return [at(self._specs, specs)] * count
         if min(specs, default=0) < 0:
@@ -186,10 +186,10 @@ class JobLoader:
 
     def _put(self, columns: JobColumns, rows: list[Job]) -> None:
         """Insert job rows. Their ids must ascend, unless they belong to the unordered table
-        `apart`."""
+        `unordered`."""
         ids, table = columns.ids, self._state.tables.jobs
         if columns.apart:
-            table.apart.put_all(ids, rows)
+            table.unordered.put_all(ids, rows)
         elif ids[0] > self._last_row_id and all(map(lt, ids, islice(ids, 1, None))):
             self._last_row_id = ids[-1]
             table.rows.put_all(ids, rows)
@@ -211,9 +211,9 @@ class JobLoader:
                     f"the snapshot is inconsistent: it has unfinished jobs in state {state}, "
                     "which is not a state of an unfinished job"
                 )
-            kind = self._specs[spec]
-            kind.jobs += jobs
-            self._state.tables.count_kind(kind, state, jobs)
+            spec_row = self._specs[spec]
+            spec_row.jobs += jobs
+            self._state.tables.count_by_spec(spec_row, state, jobs)
 
     def _wait_columns(self, columns: JobColumns) -> None:
         timers, states, ids = columns.timers, columns.states, columns.ids
@@ -253,9 +253,9 @@ class JobLoader:
     def check(self) -> None:
         """Check that no job has two rows, or both a row and a place in a block."""
         jobs = self._state.tables.jobs
-        if not jobs.rows.is_disjoint(jobs.apart):
+        if not jobs.rows.is_disjoint(jobs.unordered):
             raise ValueError("snapshot has a job twice")
-        for ids in (list(jobs.rows), sorted(jobs.apart)):
+        for ids in (list(jobs.rows), sorted(jobs.unordered)):
             for block in jobs.blocks.values():
                 inside = ids[bisect_left(ids, block.id) : bisect_left(ids, block.end)]
                 if any(map(block.holds, inside)):

@@ -58,7 +58,7 @@ class JobColumns(Struct, array_like=True, gc=False):
     timers: Column
     extra_at: list[int]
     extras: list[ExtraRow]
-    apart: bool = False  # the rows belong to `JobTable.apart` and are unordered
+    apart: bool = False  # the rows belong to `JobTable.unordered` and are unordered
 
 
 # -- writing -------------------------------------------------------------------------------------
@@ -129,7 +129,7 @@ def _extra_row(extra: JobExtra) -> Any:
 # -- reading -------------------------------------------------------------------------------------
 
 
-def job_rows(columns: JobColumns, kinds: Iterable[SpecRow]) -> list[Job]:
+def job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[Job]:
     """Decode job rows without timers and extras. Raises ValueError if the columns differ in
     length."""
     count = len(columns.ids)
@@ -146,7 +146,7 @@ def job_rows(columns: JobColumns, kinds: Iterable[SpecRow]) -> list[Job]:
         map(
             Job,
             columns.ids,
-            kinds,
+            spec_rows,
             columns.payloads,
             spread(columns.states, count),
             _shared(columns.created_ms, count, seen),

@@ -33,33 +33,33 @@ SHARE_JOBS_MIN = 8  # With fewer jobs per worker, splitting a run by worker is n
 ASSIGN = lifecycle.transitions("assign")
 
 
-def start_all(
-    state: State, ids: Sequence[int], holders: Sequence[int], effects: Effects
+def start_attempts(
+    state: State, ids: Sequence[int], worker_ids: Sequence[int], effects: Effects
 ) -> list[int]:
-    """Start the next attempt of each job on its worker in `holders`. Returns the refused job
+    """Start the next attempt of each job on its worker in `worker_ids`. Returns the refused job
     ids."""
-    table, at, watch = state.tables.jobs, 0, _OverdueTimers(state)
+    table, index, overdue = state.tables.jobs, 0, _OverdueTimers(state)
     admit = admission(state)
     refused: list[int] = []
-    while at < len(ids):
-        job = table.find(ids[at])
+    while index < len(ids):
+        job = table.find(ids[index])
         if isinstance(job, Block) and job.state in ASSIGN:
-            at += _start_in_block(
-                state, job, ids, holders, at, admit, watch.timer, refused, effects
+            index += _start_in_block(
+                state, job, ids, worker_ids, index, admit, overdue.timer, refused, effects
             )
             continue
         if (
             isinstance(job, Job)
             and job.state in ASSIGN
-            and (admit is None or admit(job.kind, (job.id,), (holders[at],)))
+            and (admit is None or admit(job.spec_row, (job.id,), (worker_ids[index],)))
         ):
-            _start(state, job, holders[at], watch)
+            _start_attempt(state, job, worker_ids[index], overdue)
             effects.jobs_assigned.append(job)
             if state.tables.lock_queues.by_job:
                 lock_handover.start(state, job, effects)
         else:
-            refused.append(ids[at])
-        at += 1
+            refused.append(ids[index])
+        index += 1
     return refused
 
 
@@ -72,8 +72,8 @@ class _OverdueTimers:
         self._state = state
         self._by_timeout: dict[int, Timer] = {}
 
-    def timer(self, kind: SpecRow, job_ids: range) -> Timer:
-        timeout_ms, timers = kind.spec.timeout_ms, self._state.timers
+    def timer(self, spec_row: SpecRow, job_ids: range) -> Timer:
+        timeout_ms, timers = spec_row.spec.timeout_ms, self._state.timers
         timer = self._by_timeout.get(timeout_ms)
         if timer is not None:
             timers.join(timer, job_ids)
@@ -83,7 +83,7 @@ class _OverdueTimers:
         return timer
 
 
-def _start(state: State, job: Job, worker_id: int, watch: _OverdueTimers) -> None:
+def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTimers) -> None:
     """Begin the next attempt of a job."""
     job.state = ASSIGN[job.state]
     if job.id < state.first_own_id and job.attempt < state.attempts_from:
@@ -92,13 +92,13 @@ def _start(state: State, job: Job, worker_id: int, watch: _OverdueTimers) -> Non
     job.worker_id = worker_id
     state.tables.workers[worker_id].running[job.id] = job.attempt
     job.started_ms = state.now_ms
-    job.timer = watch.timer(job.kind, range(job.id, job.id + 1))
-    queue = job.kind.queue
+    job.timer = overdue.timer(job.spec_row, range(job.id, job.id + 1))
+    queue = job.spec_row.queue
     queue.ready -= 1
     queue.running += 1
-    job.kind.task.running += 1
+    job.spec_row.task.running += 1
     if state.tables.tenants_running:
-        state.tables.count_tenant(job.kind, 1)
+        state.tables.count_tenant(job.spec_row, 1)
     if job.extra is not None:
         state.timers.release_expiry(job.extra)
 
@@ -107,8 +107,8 @@ def _start_in_block(
     state: State,
     block: Block,
     ids: Sequence[int],
-    holders: Sequence[int],
-    at: int,
+    worker_ids: Sequence[int],
+    index: int,
     admit: Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]] | None,
     overdue: Callable[[SpecRow, range], Timer],
     refused: list[int],
@@ -116,63 +116,63 @@ def _start_in_block(
 ) -> int:
     """Start the jobs from `ids[at]` on that are consecutive in the block, and return their number.
     Jobs that `admit` does not let start are added to `refused`."""
-    run = block.run(ids, at)
-    by = holders[at : at + len(run)]
-    begin = run if admit is None else admit(block.kind, run, by)
+    run = block.run(ids, index)
+    by = worker_ids[index : index + len(run)]
+    begin = run if admit is None else admit(block.spec_row, run, by)
     if len(begin) < len(run):
         refused += sorted({*run}.difference(begin))
     for some in consecutive(begin) if len(begin) < len(run) else (run,):
         first = some[0] - run[0]
         for share, workers in _shares(some, by[first : first + len(some)]):
-            timer = overdue(block.kind, range(share[0], share[0] + len(share)))
+            timer = overdue(block.spec_row, range(share[0], share[0] + len(share)))
             _start_run(state, block, share, workers, timer, effects, of=ids)
     return len(run)
 
 
 def _shares(
-    ids: Sequence[int], holders: Sequence[int]
+    ids: Sequence[int], worker_ids: Sequence[int]
 ) -> Iterator[tuple[Sequence[int], Sequence[int]]]:
     """Split consecutive jobs by worker, unless the parts would be too small to be worth it."""
-    is_shared = holders.count(holders[0]) < len(holders)
-    if not is_shared or len(holders) < SHARE_JOBS_MIN * len({*holders}):
-        yield ids, holders
+    is_shared = worker_ids.count(worker_ids[0]) < len(worker_ids)
+    if not is_shared or len(worker_ids) < SHARE_JOBS_MIN * len({*worker_ids}):
+        yield ids, worker_ids
         return
-    at = 0
-    for _, run in groupby(holders):
-        start, at = at, at + len(list(run))
-        yield ids[start:at], holders[start:at]
+    index = 0
+    for _, run in groupby(worker_ids):
+        start, index = index, index + len(list(run))
+        yield ids[start:index], worker_ids[start:index]
 
 
 def _start_run(
     state: State,
     block: Block,
     ids: Sequence[int],
-    holders: Sequence[int],
+    worker_ids: Sequence[int],
     timer: Timer,
     effects: Effects,
     *,
     of: Sequence[int] = (),
 ) -> None:
     """Start the first attempt of consecutive jobs of a block. `of` is all jobs of the command."""
-    count, queue, workers = len(ids), block.kind.queue, state.tables.workers
+    count, queue, workers = len(ids), block.spec_row.queue, state.tables.workers
     attempt = state.first_attempt(ids[0])
     some = None
     if (
         state.uses_fast_paths
         and (count >= slices.SLICE_JOBS_MIN or slices.is_edge(ids, of))
-        and holders.count(holders[0]) == count
+        and worker_ids.count(worker_ids[0]) == count
         and may_stay_in_slice(state.tables, ids)
     ):
-        some = block.start_together(ids, holders[0], state.now_ms, timer, attempt)
+        some = block.start_together(ids, worker_ids[0], state.now_ms, timer, attempt)
     if some is not None:
         state.tables.jobs.take_out(block, ids, some, state.timers)
-        workers[holders[0]].slices[some.like.id] = some
+        workers[worker_ids[0]].slices[some.like.id] = some
         together = _StartedRun(state.tables.jobs, some.ended(), ids)
         effects.jobs_assigned.add_lazy_run(some.like, count, together)
     else:
-        rows = block.start(ids, holders, state.now_ms, timer, attempt)
+        rows = block.start(ids, worker_ids, state.now_ms, timer, attempt)
         state.tables.jobs.take_out(block, ids, rows, state.timers)
-        for job_id, worker_id in zip(ids, holders, strict=True):
+        for job_id, worker_id in zip(ids, worker_ids, strict=True):
             workers[worker_id].running[job_id] = attempt
         effects.jobs_assigned.add_run(rows)
         for job in rows if block.extra is not None else ():
@@ -180,9 +180,9 @@ def _start_run(
                 state.timers.release_expiry(job.extra)
     queue.ready -= count
     queue.running += count
-    block.kind.task.running += count
+    block.spec_row.task.running += count
     if state.tables.tenants_running:
-        state.tables.count_tenant(block.kind, count)
+        state.tables.count_tenant(block.spec_row, count)
 
 
 class _StartedRun(Struct, frozen=True, gc=False):

@@ -13,14 +13,14 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.jobs.lifecycle import RUNNING, SCHEDULED
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Apart, Pages
+from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Pages, UnorderedJobs
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.running_jobs import StartedJobs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE, TimerGroup, Timers
 
 # One or more live jobs that differ only in id and payload. Code outside this package may use `id`,
-# `end`, `ids()`, `live` (the number of jobs), `kind`, `state`, `attempt`, `failures`, `created_ms`,
+# `end`, `ids()`, `live` (the job count), `spec_row`, `state`, `attempt`, `failures`, `created_ms`,
 # `run_at_ms`, `extra` and `peek(id)` (a read-only row).
 JobEntry = Job | Block
 
@@ -28,31 +28,30 @@ JobEntry = Job | Block
 class JobTable(Mapping[int, Job]):
     """A mapping from id to live job. For a job in a block it returns a temporary read-only row.
 
-    `rows` has the jobs that were created as rows, in ascending id order. `apart` has the jobs that
-    left a block or were replayed, in no order. `in_blocks` counts the rest.
-    """
+    `rows` has the jobs that were created as rows, in ascending id order. `unordered` has the jobs
+    that left a block or were replayed, in no order. `in_blocks` counts the rest."""
 
-    __slots__ = ("apart", "blocks", "in_blocks", "rows")
+    __slots__ = ("blocks", "in_blocks", "rows", "unordered")
 
     def __init__(self) -> None:
         self.rows = Pages()
-        self.apart = Apart()
+        self.unordered = UnorderedJobs()
         self.blocks: SortedDict = SortedDict()  # id of the first job -> Block
         self.in_blocks = 0
 
     # -- looking ---------------------------------------------------------------------------------
 
     def __len__(self) -> int:
-        return len(self.rows) + len(self.apart) + self.in_blocks
+        return len(self.rows) + len(self.unordered) + self.in_blocks
 
     def __contains__(self, job_id: object) -> bool:
-        if job_id in self.rows or job_id in self.apart:
+        if job_id in self.rows or job_id in self.unordered:
             return True
         return isinstance(job_id, int) and self.block_of(job_id) is not None
 
     def __iter__(self) -> Iterator[int]:
         yield from self.rows
-        yield from self.apart
+        yield from self.unordered
         for block in self.blocks.values():
             yield from block.ids()
 
@@ -68,13 +67,13 @@ class JobTable(Mapping[int, Job]):
     def row(self, job_id: int) -> Job | None:
         """Return a job's own row, or None. Every live job that has ever started or was returned by
         `own_all` has a row. For other jobs, the answer depends on the fast paths: use `find`."""
-        page = self.apart.pages.get(job_id >> PAGE_BITS)
+        page = self.unordered.pages.get(job_id >> PAGE_BITS)
         if page is not None and job_id in page:
             job = page[job_id]
-            return job if type(job) is Job else self.apart[job_id]
+            return job if type(job) is Job else self.unordered[job_id]
         row = self.rows.page_of(job_id).get(job_id)
-        if row is None and self.apart.closed and self.block_of(job_id) is None:
-            return self.apart.get(job_id)
+        if row is None and self.unordered.closed and self.block_of(job_id) is None:
+            return self.unordered.get(job_id)
         return row
 
     def find(self, job_id: int) -> JobEntry | None:
@@ -89,18 +88,18 @@ class JobTable(Mapping[int, Job]):
         found = [*map(self.rows.page_of(job_ids[0]).get, job_ids)]
         if all(found):
             return found
-        if self.apart.in_slices:
-            self.apart.make_rows(job_ids)
-        apart = self.apart.page_of(job_ids[0])
+        if self.unordered.in_slices:
+            self.unordered.make_rows(job_ids)
+        apart = self.unordered.page_of(job_ids[0])
         return [job or apart.get(i) for i, job in zip(job_ids, found, strict=True)]
 
     def rows_of(self, job_ids: Iterable[int]) -> list[Job]:
         """Return the rows of these jobs, skipping jobs that have no row."""
         return [job for job in self.row_of_each([*job_ids]) if job is not None]
 
-    def home_of(self, job_id: int) -> Pages:
-        """Return the part of the table, `rows` or `apart`, that holds the job's row."""
-        return self.rows if job_id in self.rows.page_of(job_id) else self.apart
+    def part_holding(self, job_id: int) -> Pages:
+        """Return the part of the table, `rows` or `unordered`, that holds the job's row."""
+        return self.rows if job_id in self.rows.page_of(job_id) else self.unordered
 
     def all_run_at(self, worker_id: int, jobs: Sequence[Job]) -> bool:
         """Return whether all these rows are live and running on this worker. It may wrongly return
@@ -110,10 +109,10 @@ class JobTable(Mapping[int, Job]):
             job.worker_id for job in jobs
         ].count(worker_id) < count:
             return False
-        return self.apart.has_rows(jobs)
+        return self.unordered.has_rows(jobs)
 
     def all_rows(self) -> Iterator[Job]:
-        return chain(self.rows.values(), self.apart.values())
+        return chain(self.rows.values(), self.unordered.values())
 
     def entries(self) -> Iterator[JobEntry]:
         """Iterate over all live jobs, without creating a row for each waiting job."""
@@ -130,12 +129,12 @@ class JobTable(Mapping[int, Job]):
 
     def started_together(self, runs: Iterable[range], worker_id: int) -> StartedJobs | None:
         """Return these jobs as columns, if they are all still running unchanged on this worker."""
-        slices = self.apart.together(runs, worker_id)
+        slices = self.unordered.together(runs, worker_id)
         return None if slices is None else StartedJobs(slices)
 
     def oldest_id(self) -> int | None:
         """Return the lowest id of a live job."""
-        homes = (self.rows.by_number, self.apart.by_number)
+        homes = (self.rows.by_number, self.unordered.by_number)
         lowest = [min(pages[min(pages)]) for pages in homes if pages]
         if self.blocks:
             lowest.append(next(self.blocks.peekitem(0)[1].ids()))
@@ -154,7 +153,7 @@ class JobTable(Mapping[int, Job]):
         at = job_ids.start
         while at < job_ids.stop:
             block = self.block_of(at)
-            if block is None or block.gone is not None:
+            if block is None or block.removed is not None:
                 return False
             at = block.end
         return True
@@ -165,7 +164,7 @@ class JobTable(Mapping[int, Job]):
         at = self.blocks.bisect_left(job_ids.stop)
         if at and self.blocks.peekitem(at - 1)[1].end > job_ids.start:
             return False
-        return not (self.rows.has_any(job_ids) or self.apart.has_any(job_ids))
+        return not (self.rows.has_any(job_ids) or self.unordered.has_any(job_ids))
 
     # -- changing --------------------------------------------------------------------------------
 
@@ -182,25 +181,25 @@ class JobTable(Mapping[int, Job]):
 
     def add_restored(self, job: Job) -> None:
         """Add the row of a replayed or restored job."""
-        self.apart.put(job)
+        self.unordered.put(job)
 
     def replace(self, job: Job) -> None:
         """Replace a job's row with a new one."""
-        self.home_of(job.id).put(job)
+        self.part_holding(job.id).put(job)
 
     def take_out(
         self, block: Block, ids: Sequence[int], rows: list[Job] | Slice | None, timers: Timers
     ) -> None:
-        """Move jobs that have left a block into `apart`, or out of the table if `rows` is None. An
-        empty block is removed, and releases its timer."""
+        """Move jobs that have left a block into `unordered`, or out of the table if `rows` is None.
+        An empty block is removed, and releases its timer."""
         self.in_blocks -= len(ids)
         if not block.live:
             del self.blocks[block.id]
             timers.release(block)
         if isinstance(rows, Slice):
-            self.apart.put_slice(rows)
+            self.unordered.put_slice(rows)
         elif rows is not None:
-            self.apart.put_run(ids, rows)
+            self.unordered.put_run(ids, rows)
 
     def own_all(self, job_ids: Sequence[int], timers: Timers) -> list[Job | None]:
         """Return the rows of these jobs for modification, with None for a job that is not live. A
@@ -225,14 +224,14 @@ class JobTable(Mapping[int, Job]):
         return rows
 
     def remove(self, job_id: int) -> None:
-        if not self.apart.take(job_id):
+        if not self.unordered.take(job_id):
             self.rows.drop((job_id,))
 
     def clear_slowly(self) -> None:
         """Empty the table gradually, because freeing a million jobs at once would block every
         thread."""
         self.rows.clear_slowly()
-        self.apart.clear_slowly()
+        self.unordered.clear_slowly()
         while self.blocks:
             self.blocks.popitem()
 

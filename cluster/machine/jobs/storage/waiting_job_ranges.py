@@ -41,8 +41,8 @@ class Span:
         self.live = live if part is not None else block.live
 
     @property
-    def kind(self) -> SpecRow:
-        return self.block.kind
+    def spec_row(self) -> SpecRow:
+        return self.block.spec_row
 
     @property
     def state(self) -> int:
@@ -69,7 +69,7 @@ class Span:
         """Return up to `count` consecutive ids from the head on that sort before `bound`."""
         priority, _, first = head
         end = min(first + count, self.end_before(priority, bound), self.end)
-        return range(first, self.block.next_gone(first, end))
+        return range(first, self.block.next_removed(first, end))
 
     def end_before(self, priority: float, bound: HeadKey | None) -> int:
         """Return the exclusive upper bound of the ids that sort before `bound`."""
@@ -87,7 +87,7 @@ class Span:
         runs: list[Run] = []
         block, end, left = self.block, min(below, self.end), count
         while left and 0 < (first := self.head()) < end:
-            until = block.next_gone(first, min(first + left, end))
+            until = block.next_removed(first, min(first + left, end))
             runs.append(Run(block, range(first, until)))
             left -= until - first
             self.id = until
@@ -102,7 +102,7 @@ class Span:
 
 
 # One or more ready jobs in a queue, with ids from `id` up to `end`. Code outside this package may
-# also use `live`, `kind`, `state`, `attempt`, `run_at_ms`, `extra`, `ids`, `head`, `count`,
+# also use `live`, `spec_row`, `state`, `attempt`, `run_at_ms`, `extra`, `ids`, `head`, `count`,
 # `next_ids`, `parts` and `take`, which `Span` describes. An entry whose `head` is 0 is stale. An
 # entry of one job may not record a `take`, so remove it from its queue first.
 QueueEntry = Job | Span
@@ -243,7 +243,7 @@ class TakenJobs(Sequence[Job]):
         attempt has ended may be missing."""
         found: list[Job] = []
         for block, ids in self.parts:
-            if block.next_gone(ids.start, ids.stop) == ids.stop:
+            if block.next_removed(ids.start, ids.stop) == ids.stop:
                 found += block.materialise(ids)
                 continue
             left, first = block.left or {}, state.first_attempt(ids.start)

@@ -203,11 +203,11 @@ class Task:
         **options: Any,
     ) -> EagerResult:
         """Runs the task in this process, with its hooks, signals and retries."""
-        from ..eager_execution import run_here
+        from ..eager_execution import run_eagerly
 
         throws = self.app.conf.task_eager_propagates if throw is None else throw
         options |= {"task_id": task_id, "link": link, "link_error": link_error, "retries": retries}
-        return run_here(self, args or (), kwargs or {}, options, bool(throws))
+        return run_eagerly(self, args or (), kwargs or {}, options, bool(throws))
 
     # -- while it runs -----------------------------------------------------------------------------
 

@@ -207,7 +207,7 @@ class KubernetesEngine:
             return self._given_up
         if self._pod is not None and self._pod.ended is not None:
             if self._pod.is_disrupted and self._pod.ended.exit_code:
-                raise await self._again(
+                raise await self._retry_in_new_pod(
                     name, self._pod.ended.reason or "The pod was preempted or deleted"
                 )
             return self._pod.ended
@@ -223,9 +223,9 @@ class KubernetesEngine:
             return Ended(0, log_error="the pod was deleted before the worker had read its log.")
         if end.get("reason") == "DeadlineExceeded":
             return Ended(1, "The Kubernetes Job ran longer than its activeDeadlineSeconds")
-        raise await self._again(name, "The pod was deleted, or its node is gone")
+        raise await self._retry_in_new_pod(name, "The pod was deleted, or its node is gone")
 
-    async def _again(self, name: str, why: str) -> RetryLater:
+    async def _retry_in_new_pod(self, name: str, why: str) -> RetryLater:
         await self.remove(name)
         return RetryLater(AGAIN_SECONDS, f"{why}. The job will start again in a new pod.")
 

@@ -177,7 +177,7 @@ async def _plan(
         for place, each in zip(places, entries, strict=True)
     ]
     rows = await _forecast(client, rows, args.dry_run)
-    gone = [step for step in ahead if args.prune or not matching.is_gone(step)]
+    gone = [step for step in ahead if args.prune or not matching.was_reported_removed(step)]
     return Plan(source, [*rows, *(Row(source.name, None, step) for step in gone)])
 
 
@@ -533,10 +533,12 @@ def _show(row: Row, is_pruning: bool) -> None:
         print(f"{'':11}refused: {row.entry.why}")
     elif row.step is not None:
         paused = " (paused)" if row.step.body.get("paused") else ""
-        print(f"{'':11}{becomes} {row.step.id}{paused}: {_shown(row.runs) or 'no future runs'}")
+        print(
+            f"{'':11}{becomes} {row.step.id}{paused}: {_format_times(row.runs) or 'no future runs'}"
+        )
 
 
-def _shown(runs: Sequence[str]) -> str:
+def _format_times(runs: Sequence[str]) -> str:
     """Formats local times, with their zone once: 2026-12-23 03:00, 2026-12-24 03:00
     Europe/Berlin."""
     times = [run[:19].replace("T", " ").removesuffix(":00") for run in runs]

@@ -100,14 +100,14 @@ def _has_users(args: Namespace, place: str, text: str) -> bool:
         if _SPOOL.search(path.as_posix()):
             return False
     try:
-        return crontab.has_user_column(text, frozenset(_users_here()))
+        return crontab.has_user_column(text, frozenset(_local_users()))
     except ValueError as error:
         raise UsageError(
             f"cannot tell whether the crontab has a user column: {place}, {error}"
         ) from error
 
 
-def _users_here() -> Iterator[str]:
+def _local_users() -> Iterator[str]:
     """Yields the users of this machine whose names are not also programs."""
     try:
         import pwd
