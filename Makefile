@@ -50,7 +50,7 @@ PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest --hypothesis-profile=ci
 # come first, and `rest` has every test that no other part names. `make test-api` runs one part.
 TEST_PARTS = e2e sdk api rest conformance dashboard features cluster machine consensus sim
 TESTS_e2e = tests/e2e
-TESTS_sdk = $(wildcard tests/quorate/test_*.py)
+TESTS_sdk = tests/quorate $(addprefix --ignore=,$(TESTS_features))
 TESTS_features = $(filter-out %__pycache__,$(patsubst %/.,%,$(wildcard tests/quorate/*/.)))
 TESTS_api = tests/api --ignore=tests/api/dashboard
 TESTS_dashboard = tests/api/dashboard

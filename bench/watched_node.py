@@ -61,7 +61,7 @@ class Pulse:
 
 
 def main() -> int:
-    settle, data = cluster.main._settle_memory, sys.argv[sys.argv.index("--data") + 1]
+    settle, data = cluster.main._collect_and_freeze, sys.argv[sys.argv.index("--data") + 1]
 
     for module in (write_route_helpers, undo_routes):
         vars(module)["COST_PER_S"] *= int(os.environ.get("HURRY", "1"))
@@ -70,7 +70,7 @@ def main() -> int:
         settle()
         Pulse(Path(f"{data}.held"))
 
-    cluster.main._settle_memory = once_serving
+    cluster.main._collect_and_freeze = once_serving
     return cluster.main.main()
 
 

@@ -26,6 +26,7 @@ The design follows the hashed and hierarchical wheels of Varghese and Lauck (198
 from tokio's time driver.
 """
 
+from collections import defaultdict
 from collections.abc import Generator
 from operator import attrgetter
 
@@ -66,7 +67,7 @@ class TimerWheel:
         self._now_ms = now_ms
         self._count = 0
         self._overdue: dict[Timer, None] = {}  # Timers that were already due when inserted.
-        self._slots: list[dict[Timer, None]] = [{} for _ in range(LEVELS * SLOTS_PER_LEVEL)]
+        self._slots = defaultdict[int, dict[Timer, None]](dict)  # A slot is created on first use.
         self._occupied = [0] * LEVELS  # one bit per slot that is not empty
         self._quiet_until_ms = UNKNOWN_MS  # No occupied slot starts before this time.
 
@@ -238,9 +239,7 @@ class TimerWheel:
                 if start_ms > now_ms:
                     self._quiet_until_ms = start_ms
                     return {}
-                position = level << GROUP_BITS | index
-                slot = self._slots[position]
-                self._slots[position] = {}
+                slot = self._slots.pop(level << GROUP_BITS | index)
                 self._occupied[level] = occupied & (occupied - 1)
                 if start_ms + (1 << level * GROUP_BITS) - 1 > now_ms:
                     return slot  # everything after this slot lies after now_ms

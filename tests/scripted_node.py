@@ -8,9 +8,12 @@ whether an entry commits, waits, is refused or loses its response.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from pathlib import Path
 from typing import Any, cast
+from unittest.mock import patch
+
+from aiohttp import web, web_app
 
 from cluster.api import build_app
 from cluster.clock import ManualClock
@@ -189,6 +192,28 @@ class ScriptedLog:
         """Does nothing, because this log applies each entry at once."""
 
 
+class LazyRouter(web.UrlDispatcher):
+    """Registers the routes of a resource with aiohttp when the first request for it arrives.
+    Registering all routes would take a third of the time of a typical API test."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pending: dict[str, list[tuple[str, str, Any]]] = defaultdict(list)
+        self._router = web.UrlDispatcher()  # Unlike `self`, it is not frozen when the app starts.
+
+    @staticmethod
+    def _resource_of(path: str) -> str:
+        return path.removeprefix("/v1")[1:].partition("/")[0]
+
+    def add_route(self, method: str, path: str, handler: Any) -> None:
+        self._pending[self._resource_of(path)].append((method, path, handler))
+
+    async def resolve(self, request: web.Request) -> web.UrlMappingMatchInfo:
+        for route in self._pending.pop(self._resource_of(request.rel_url.path_safe), ()):
+            self._router.add_route(*route)
+        return await self._router.resolve(request)
+
+
 class ScriptedNode(SingleNode):
     """The real node on a `ScriptedLog` and a manual clock. It leads as soon as it is created.
 
@@ -204,7 +229,8 @@ class ScriptedNode(SingleNode):
         self.assemble(seed=1)
         self.log = cast(ScriptedLog, self.raft.consensus)
         self.log.incarnation = "ab" * 8
-        self.app = build_app(self.services)
+        with patch.object(web_app, "UrlDispatcher", LazyRouter):
+            self.app = build_app(self.services)
         self.lead()
         self._opened_at = self.raft.applied_index
 

@@ -78,13 +78,13 @@ def test_the_product_imports_no_module_by_an_old_name() -> None:
 # Patterns of what only the job storage may do, each with an example.
 STORAGE_ONLY = {
     "TakenJobs": "isinstance(jobs, TakenJobs)",
-    r"jobs\.(rows\b(?!\()|apart|blocks|block_of|in_blocks|home_of)": "tables.jobs.apart",
+    r"jobs\.(rows\b(?!\()|unordered|blocks|block_of|in_blocks|part_holding)": "jobs.unordered",
     r"\.(block|slices)\b": "entry.block",
     r"isinstance\(\s*.*,.*\bJob\b": "isinstance(entry, Job)",
     r"(is|is not|==|!=|<=|case) \{?Job\b": "set(map(type, entries)) == {Job}",
     r"storage\S* import (\([^)]*|.*)\b(Block|Slice|Span|Run)\b": "storage.table import (\n Block",
     r"waiting_job_ranges\.(Span|Run)\b": "waiting_job_ranges.Span",
-    r"bulk_fast_paths(?!\.\w+\.before)(\.\w| import| as)": "bulk_fast_paths.cancel.attempt(state)",
+    r"bulk_fast_paths(?!\.\w+\.with_fallback)(\.\w| import| as)": "bulk_fast_paths.cancel.attempt",
 }
 
 

@@ -1,6 +1,6 @@
 """Waits for many jobs at once without flooding the cluster with requests.
 
-Up to BLOCKING_MAX waits each hold a long poll. All further waits share periodic bulk status
+Up to LONG_POLLS_MAX waits each hold a long poll. All further waits share periodic bulk status
 requests. When a long poll ends, the newest waiting job takes it over, because older jobs often wait
 for newer ones.
 """
@@ -43,7 +43,7 @@ class _Reported:
 
 
 class BlockingWaiter(_Reported):
-    """Each waiting thread holds a request of its own. Beyond BLOCKING_MAX threads or greenlets,
+    """Each waiting thread holds a request of its own. Beyond LONG_POLLS_MAX threads or greenlets,
     calls move to the background event loop, where they share requests."""
 
     is_crowded = False
@@ -91,7 +91,7 @@ class Waiter(_Reported):
     async def wait(self, job_id: str, seconds: float) -> JobView:
         """Returns the job when it finishes, or in its current state after `seconds`.
 
-        The wait uses its own long poll. If BLOCKING_MAX long polls are already open, it shares
+        The wait uses its own long poll. If LONG_POLLS_MAX long polls are already open, it shares
         periodic status requests with the other waits until a long poll is free.
         """
         if self._long_polls < LONG_POLLS_MAX:
@@ -100,7 +100,7 @@ class Waiter(_Reported):
         return await self._wait_without_long_poll(job_id, seconds)
 
     async def _long_poll(self, job_id: str, seconds: float) -> JobView:
-        """Sends `GET /v1/jobs/{id}?wait=`, which the leader holds in `JobWaits.try_wait`."""
+        """Sends `GET /v1/jobs/{id}?wait=`, which the leader holds in `JobLongPolls.try_wait`."""
         try:
             return await self._get(job_id, seconds)
         finally:

@@ -216,7 +216,7 @@ class FakeCluster:
         client = Client("http://in.memory", follow_members=False, large_outputs="")
         client.has_outbox = False
         replaced = (
-            (client.transport, "_ask", self._ask),
+            (client.transport, "_send_once", self._ask),
             (client.transport, "close", lambda: _ready(None)),  # it has no connections
             (client.transport, "session", self._refuse_stream),
             (client, "submit_request", self._submit_request),

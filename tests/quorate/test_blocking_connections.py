@@ -218,7 +218,7 @@ def test_a_header_cannot_bring_headers_of_its_own(server: Server) -> None:
 def test_many_waiting_threads_get_their_own_answers(
     quorate_node: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "BLOCKING_MAX", 2)  # The others move to the background loop.
+    monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 2)  # The others move to the background loop.
     with client_of(quorate_node) as client, ThreadPoolExecutor(8) as threads:
         handles = [*threads.map(lambda n: client.submit("nobody", n, queue="idle"), range(8))]
         ended = threads.map(lambda handle: handle.wait(60), handles)

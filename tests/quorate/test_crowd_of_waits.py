@@ -45,7 +45,7 @@ class Cluster:
 
 async def test_a_free_place_goes_to_the_newest_job(monkeypatch: pytest.MonkeyPatch) -> None:
     """A job that calls itself ends after all that came later."""
-    monkeypatch.setattr(waiting, "BLOCKING_MAX", 1)
+    monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
     waiter = waiting.Waiter(cluster.get, cluster.ask)
     first = asyncio.create_task(waiter.wait("1", 0.01))
@@ -67,7 +67,7 @@ async def test_a_free_place_goes_to_the_newest_job(monkeypatch: pytest.MonkeyPat
 
 
 async def test_who_gives_up_with_a_place_passes_it_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(waiting, "BLOCKING_MAX", 1)
+    monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
     waiter = waiting.Waiter(cluster.get, cluster.ask)
     first, second, third = (asyncio.create_task(waiter.wait(n, 60)) for n in ("1", "2", "3"))

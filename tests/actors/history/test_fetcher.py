@@ -54,7 +54,7 @@ class FakeHistory:
         for listener in self.listeners:
             listener()
 
-    def kept_since_ms(self) -> int:
+    def retention_cutoff_ms(self) -> int:
         return self.since_ms
 
     async def flushed(self, index: int) -> None: ...

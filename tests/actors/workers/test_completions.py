@@ -158,7 +158,7 @@ async def test_one_result_that_cannot_be_booked_is_said_to_be_so() -> None:
         def on_applied(self, refused: list[int]) -> None:
             raise AssertionError(refused)
 
-        def failed(self, error: Exception) -> None:
+        def on_failed(self, error: Exception) -> None:
             told.append(error)
 
     report = Report(1, [1], [1], None, None, Teller())

@@ -387,8 +387,8 @@ async def test_too_many_results_stop_the_reading(api, node, monkeypatch):
         for seq in range(10):
             await link.send("done", seq, [[1000 + seq, 1], [2000 + seq, 1]])
         connection = next(iter(node.app[stream.CONNECTIONS]))
-        await until(lambda: connection._committer.items > 5)
-        assert connection._committer.items < 20
+        await until(lambda: connection._committer.unacknowledged > 5)
+        assert connection._committer.unacknowledged < 20
         node.log.release()
         for seq in range(10):
             assert await link.next() == ["ack", seq, [1000 + seq, 2000 + seq]]
