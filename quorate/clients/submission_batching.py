@@ -305,9 +305,8 @@ class Submitter:
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()
-        self._waiting.append(
-            _PendingSubmission(encode_requests((request,))[0], future, loop.time())
-        )
+        (job,) = encode_requests((request,))
+        self._waiting.append(_PendingSubmission(job, future, loop.time()))
         if self._sender is None:
             self._sender = loop.create_task(self._send_until_empty())
         return await future  # `_send_batch` resolves it.

@@ -71,6 +71,7 @@ def test_every_block_but_the_opening_example_is_checked() -> None:
 
 def test_call_chains_name_functions_that_exist() -> None:
     assert unknown_calls(PAGE) == []
+    assert unknown_calls(PAGE.with_name("consensus.md")) == []
 
 
 def test_outdated_lines_and_names_are_found(tmp_path: Path) -> None:

@@ -193,12 +193,10 @@ class Acceptor:
         PRINCIPAL.set(principal)
         services = self._services
         try:
-            if (
-                head.request_key
-                and (validated := self._options_cache.decode_single_job(principal, head, body))
-                is not None
-            ):
-                return self._submit_validated(principal, head, body, validated, reply)
+            if head.request_key:
+                validated = self._options_cache.decode_single_job(principal, head, body)
+                if validated is not None:
+                    return self._submit_validated(principal, head, body, validated, reply)
             # The cache does not cover this request, so all of it is decoded and validated.
             now_ms, declared = services.clock.now_ms(), has_declarations(services)
             submission = read_fast_submission(

@@ -26,14 +26,14 @@ CANCEL = lifecycle.transitions("cancel")
 def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     """Create all jobs of a group; they share a spec, a due time and one timer."""
     tables, now_ms = state.tables, state.now_ms
-    first, count = state.next_job_id, len(group.payloads)
-    ids = range(first, first + count)
+    first_id, count = state.next_job_id, len(group.payloads)
+    ids = range(first_id, first_id + count)
     if not count:
         return ids
     if isinstance(group, MixedGroup) and group.priorities:
         return _create_mixed(state, group, ids, effects)
     spec_row = tables.intern_spec(group.spec)
-    state.next_job_id = first + count
+    state.next_job_id = first_id + count
     state.totals.submitted += count
     spec_row.jobs += count
     is_due = group.run_at_ms <= now_ms
@@ -42,12 +42,12 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     due_ms = now_ms if is_due else group.run_at_ms
     entries: list[JobEntry] = []
     if count == 1:
-        row = Job(first, spec_row, group.payloads[0], job_state, now_ms, due_ms)
+        row = Job(first_id, spec_row, group.payloads[0], job_state, now_ms, due_ms)
         tables.jobs.add(row)
         entries.append(row)
     else:
         entries = operations.create(
-            state, Job(first, spec_row, b"", job_state, now_ms, due_ms), group.payloads, effects
+            state, Job(first_id, spec_row, b"", job_state, now_ms, due_ms), group.payloads, effects
         )
     if is_due:
         effects.jobs_ready += entries
