@@ -20,7 +20,7 @@ import msgspec
 from ..clients import payloads, secret_reference
 from ..clients.app_release import require_release
 from ..clients.custom_codecs import has_pydantic_model
-from ..clients.job_request_builder import JobRequest, encode_requests, option_fields
+from ..clients.job_request_builder import JobRequest, option_fields, texts_of
 from ..clients.schedule_options import schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError, ValidationError
 from ..wire.parsing.app_release_label import ANY
@@ -142,7 +142,7 @@ def _decode_and_validate(decode: Callable[[bytes], Any], text: bytes) -> Any:
 def checked_requests(requests: Sequence[JobRequest]) -> list[bytes]:
     """Validates jobs and returns their JSON, for code that stores them and submits them later, when
     the caller cannot see a refusal any more. Raises ValidationError."""
-    texts = [*map(secret_reference.resolved, encode_requests(requests))]
+    texts = [*map(secret_reference.resolved, texts_of(requests))]
     for request, text in zip(requests, texts, strict=True):
         try:
             _decode_and_validate(_request_decoder().decode, text)

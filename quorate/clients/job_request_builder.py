@@ -228,7 +228,7 @@ def size_of(texts: Sequence[bytes]) -> int:
     return texts.size if isinstance(texts, HomogeneousTexts) else sum(map(len, texts))
 
 
-def encode_requests(requests: Iterable[JobRequest]) -> Sequence[bytes]:
+def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
     """Encodes job requests for sending, with the caller's trace context and priority."""
     if isinstance(requests, HomogeneousBatch):
         return requests.texts()

@@ -28,7 +28,7 @@ from ..errors import (
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
-from .job_request_builder import HomogeneousTexts, JobRequest, encode_requests, size_of
+from .job_request_builder import HomogeneousTexts, JobRequest, size_of, texts_of
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
@@ -221,7 +221,7 @@ def _warn(warnings: Sequence[str]) -> None:
 async def submit_one(transport: Transport, request: JobRequest) -> str:
     """Submits one job in its own request and returns its id. Raises the node's error for the
     job."""
-    (job_id,), errors = await post_batch(transport, encode_requests((request,)))
+    (job_id,), errors = await post_batch(transport, texts_of((request,)))
     if errors or job_id is None:
         raise errors.get(0) or QuorateError(_NO_ID_OR_ERROR)
     return job_id
@@ -233,7 +233,7 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
     Raises BatchRefused if any job was refused, or if a later request failed. The error lists the
     accepted jobs, so that the caller does not submit them twice.
     """
-    encoded = encode_requests(requests)
+    encoded = texts_of(requests)
     ids: list[str | None] = []
     errors: dict[int, QuorateError] = {}
     start = 0
@@ -305,7 +305,7 @@ class Submitter:
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()
-        (job,) = encode_requests((request,))
+        (job,) = texts_of((request,))
         self._waiting.append(_PendingSubmission(job, future, loop.time()))
         if self._sender is None:
             self._sender = loop.create_task(self._send_until_empty())

@@ -169,7 +169,7 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
     return PerJob(codes)
 
 
-@bulk_fast_paths.cancel.before_steps
+@bulk_fast_paths.cancel.with_fallback_in_steps
 def _cancel(state: State, command: CancelJobs, effects: Effects) -> Steps[list[int]]:
     """Record jobs in the undo log and cancel them. Return a result code for each job."""
     ids, undo_log = command.job_ids, state.tables.undo_log

@@ -92,7 +92,7 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
     return (yield from _restore_page(state, command, page, before_image, effects))
 
 
-@bulk_fast_paths.restore.before_steps
+@bulk_fast_paths.restore.with_fallback_in_steps
 def _restore_page(
     state: State, command: Undo, page: UndoPage, before_image: BeforeImage, effects: Effects
 ) -> Steps[Undone]:
@@ -114,7 +114,7 @@ def _restore_page(
     return _result_of(log, page, codes | dict.fromkeys(side_data.begun, int(Rejected.NOT_READY)))
 
 
-@bulk_fast_paths.restore_rows.before_steps
+@bulk_fast_paths.restore_rows.with_fallback_in_steps
 def _restore_jobs(
     state: State, page: UndoPage, letters: list[DeadJob], side_data: SideData, effects: Effects
 ) -> Steps[dict[int, int]]:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import UNSET, Raw
 
 from ...clients import payloads, secret_reference
-from ...clients.job_request_builder import JobRequest, encode_requests, job_request
+from ...clients.job_request_builder import JobRequest, job_request, texts_of
 from ...clients.large_outputs import MARK, LargeOutputs
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from . import step_names as names
@@ -109,7 +109,7 @@ async def _text_of(asked: PreparedCall) -> Raw:
     request = asked.request
     if asked.task is not None:
         (request,) = await asked.task.app.client._large_payloads.offload([request])
-    text = b'{"job":%b' % encode_requests([request])[0]
+    text = b'{"job":%b' % texts_of([request])[0]
     if asked.undo is not None:
         text += b',"undo":%b' % asked.undo.to_json()
     if (inherited := INHERITED.get()) != INHERITED_BY_DEFAULT:

@@ -24,7 +24,7 @@ from ..connection.url_paths import path_of
 from ..current_job import waiting_for_others
 from ..durations import Duration, to_seconds
 from ..handle import WAIT_SECONDS, Handle
-from ..job_request_builder import HasId, JobRequest, encode_requests
+from ..job_request_builder import HasId, JobRequest, texts_of
 from ..pagination import items_of
 from ..response_types import Page
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
@@ -104,7 +104,7 @@ class Messages(Resource[MessageView]):
     ) -> SentMessage:
         large = self._client._large_payloads
         (stored,) = await large.offload((job,))
-        body = {**body, "job": Raw(encode_requests([stored])[0])}
+        body = {**body, "job": Raw(texts_of([stored])[0])}
         give_up_at, pause = sync_async_bridge.now() + CLOSED_SECONDS, PAUSE_SECONDS
         while True:
             try:

@@ -3,8 +3,8 @@
 Each fast path has the signature of a plain function, which handles jobs one by one, and is attached
 to that function as a decorator. Callers see only the plain function:
 
-    @bulk_fast_paths.complete.before
-    def _complete(state, command, worker_ids, effects): ...
+    @bulk_fast_paths.complete.with_fallback
+    def _remove_completed(state, command, worker_ids, effects): ...
 
 If any job needs individual handling, or `State.uses_fast_paths` is false, the fast path returns
 None without any visible change, and the plain function runs.
@@ -74,7 +74,7 @@ class FastPath(Generic[P, R]):
 
         return either
 
-    def before_steps(self, plain: Callable[P, Steps[R]]) -> Callable[P, Steps[R]]:
+    def with_fallback_in_steps(self, plain: Callable[P, Steps[R]]) -> Callable[P, Steps[R]]:
         """Like `with_fallback`, for a plain function that yields to the event loop."""
 
         @wraps(plain)
