@@ -21,7 +21,7 @@ from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.fast_result_waits import JobLongPolls
-from cluster.api.jobs.validated_options_cache import PlanCache
+from cluster.api.jobs.validated_options_cache import ValidatedOptionsCache
 from cluster.api.workers import durable_step_frames
 from cluster.consensus.raft_protocol import Core
 from cluster.history.job_rows_to_records import record_of
@@ -67,7 +67,7 @@ PATHS: dict[str, dict[str, Probe]] = {
         "submit": (Acceptor, "try_submit", bool),
         "wait": (JobLongPolls, "try_wait", bool),
     },
-    "cached plans": {"read with a plan": (PlanCache, "decode_single_job", bool)},
+    "cached plans": {"read with a plan": (ValidatedOptionsCache, "decode_single_job", bool)},
     "step frames": {"save steps": (durable_step_frames, "_numbers", any)},
     "short runs of Raft": {
         "one message": (Core, "try_fast_path", bool),

@@ -30,7 +30,7 @@ from cluster.machine.feature_level_support import (
     SHARING,
     is_known,
 )
-from cluster.machine.jobs import immediate_dispatch, lock_handover
+from cluster.machine.jobs import lock_handover, same_entry_assignment
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.locks import new_leader
@@ -109,18 +109,18 @@ def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result]
     if not state.timers.wheel.skip_to(state.now_ms):
         yield from _fire_due(state, effects)
     # Apply the commands.
-    apply_command = _apply_if_level_allows if state.level < HIGHEST_LEVEL else _apply_command
     tables, undo_log = state.tables, state.tables.undo_log
     results = state.results = list[Result]()  # A reducer may read earlier results of the batch.
     ended, ready = effects.jobs_finished, effects.jobs_ready
     for command in batch.commands:
         ended_before, ready_before = len(ended), len(ready)
-        result = apply_command(state, command, effects)
+        result = _apply_command(state, command, effects)
         if type(result) is GeneratorType:
             result = yield from _run_reducer_steps(state, result, effects)
+        # Follow up for optional features: dependent jobs, locks and undo.
         if len(ended) > ended_before and tables.watched:
             yield from _notify_watchers(state, effects, ended_before)
-            immediate_dispatch.note_follow_ups(state, effects, ready_before)
+            same_entry_assignment.note_follow_ups(state, effects, ready_before)
         if tables.lock_queues.by_job or state.attempts_stopped:
             yield from _handle_stops_and_locks(state, effects, ended_before, ready_before)
         if undo_log.writes_to:
@@ -174,17 +174,11 @@ def _fire_due(state: State, effects: Effects) -> Steps[None]:
             yield from _handle_stops_and_locks(state, effects, ended_before, ready_before)
 
 
-def _apply_if_level_allows(state: State, command: object, effects: Effects) -> Any:
-    """Apply a command, unless it needs a higher feature level, which older members cannot
-    decode."""
-    if not is_known(type(command), state.level):
-        return Rejected.UNDECODABLE
-    return _apply_command(state, command, effects)
-
-
 def _apply_command(state: State, command: object, effects: Effects) -> Any:
     """Apply a command with its reducer, which is the function marked `@reduces(CommandType)`.
     Returns the command's result, or a generator that produces the result."""
+    if state.level < HIGHEST_LEVEL and not is_known(type(command), state.level):
+        return Rejected.UNDECODABLE  # Members of older releases cannot decode the command.
     try:
         result = REDUCERS[type(command)](state, command, effects)
     except MemoryError:

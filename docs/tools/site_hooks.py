@@ -10,6 +10,7 @@ import posixpath
 import re
 import sys
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,7 @@ LANGUAGES = {".mjs": "js", ".service": "ini", ".yml": "yaml", ".tpl": "text", ""
 
 markdown_of: dict[str, str] = {}  # The pages with their generated parts, for llms.txt.
 sections: dict[str, list[Any]] = {}
+linked_lines: dict[Path, set[int]] = {}  # By source file, the lines that links point to.
 
 
 def anchor(heading: str, separator: str) -> str:
@@ -80,10 +82,21 @@ def relink(text: str, origin: Path, linked: set[Path]) -> str:
         if not target.exists() or not target.is_relative_to(ROOT):
             return match[0]  # MkDocs reports it.
         linked.add(target)
+        if line := re.fullmatch(r"#L(\d+)", match[2] or ""):
+            linked_lines.setdefault(target, set()).add(int(line[1]))
         start = posixpath.dirname(site_path(origin)) or "."
         return posixpath.relpath(site_path(target), start) + (match[2] or "")
 
     return outside_code(text, lambda part: LINK.sub(replace, part))
+
+
+def code_blocks(text: str, language: str, anchored: set[int]) -> Iterator[str]:
+    """Yields a file as code blocks. A new block with an anchor starts at each `anchored` line."""
+    lines = text.split("\n")
+    for start, end in pairwise(sorted({1, *anchored, len(lines) + 1})):
+        if start in anchored:
+            yield f'\n<a id="L{start}"></a>\n'
+        yield "\n".join([f"``````{language}", *lines[start - 1 : end - 1], "``````"])
 
 
 def source_page(target: Path) -> str:
@@ -96,12 +109,13 @@ def source_page(target: Path) -> str:
             lines.append(f"## `{path.relative_to(target)}`")
         language = LANGUAGES.get(path.suffix, path.suffix.lstrip("."))
         text = path.read_text(encoding="utf-8", errors="replace")
-        lines.append(f"``````{language}\n{text.rstrip()}\n``````")
+        lines += code_blocks(text.rstrip(), language, linked_lines.get(path, set()))
     return "\n".join(lines)
 
 
 def on_files(files: Files, config: Any) -> Files:
     linked: set[Path] = set()
+    linked_lines.clear()
     changelog = ROOT / "CHANGELOG.md"
     text = relink(changelog.read_text(encoding="utf-8"), changelog, linked)
     for file in files.documentation_pages():

@@ -39,7 +39,7 @@ Parameters = Sequence[inspect.Parameter]
 Hints = Mapping[str, Any]
 
 # First bytes of payloads whose meaning depends on the function: an object, null, or nothing.
-OPEN = frozenset((b"{", b"n", b""))
+AMBIGUOUS_FIRST_BYTES = frozenset((b"{", b"n", b""))
 DEFER_SECONDS_MAX = 60
 DEFERRALS_MAX = 15  # About ten minutes in total, which allows for a deploy.
 FIRST_SEEN_MAX = 100_000
@@ -69,7 +69,8 @@ class Binding(msgspec.Struct, frozen=True):
         check: Decodes only the form in which this very function is submitted.
         takes_object: Whether the first argument may be a JSON object.
         read_all: For a function with one parameter, decodes a list of arguments.
-        read_one: For such a function, decodes a payload whose first byte is not in `OPEN`.
+        read_one: For such a function, decodes a payload whose first byte is not in
+            `AMBIGUOUS_FIRST_BYTES`.
     """
 
     read: Bind

@@ -145,12 +145,8 @@ class Client:
         self.workflows = Workflows(self.transport, self.large_outputs)
         self.dlq = DeadLetters(self.transport)
         self.workers = Workers(self.transport)
-        self._waiters = PerLoop(
-            lambda: Waiter(
-                lambda job_id, seconds: self.jobs.get(job_id, wait=seconds), self.jobs.status_many
-            )
-        )
-        self._blocking_waiter = BlockingWaiter(self._waiters.get, self.jobs.get)
+        self._waiters = PerLoop(lambda: Waiter(self.jobs))
+        self._blocking_waiter = BlockingWaiter(self._waiters.get, self.jobs)
         self._submitters = PerLoop(lambda: Submitter(self.transport))
 
     if not TYPE_CHECKING:  # Type checkers use the annotations above.

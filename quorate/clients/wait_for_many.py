@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import Context as Variables
 
 from ..errors import ClientClosed, ClosedMeanwhile
 from .connection.sync_async_bridge import is_blocking, on_loop
-from .response_types import FINISHED, ItemResult, JobView
+from .resources.jobs import Jobs
+from .response_types import FINISHED, JobView
 
 LONG_POLLS_MAX = 64
 WARNINGS_MAX = 1_000
@@ -23,9 +24,6 @@ ASK_IDS_MAX = 500
 ROUND_FIRST_SECONDS = 0.05
 ROUND_MAX_SECONDS = 1.0
 STALE_MAX = 1_000  # The heap is rebuilt when it has about this many obsolete entries.
-
-Get = Callable[[str, float | None], Awaitable[JobView]]
-Ask = Callable[[Sequence[str]], Awaitable[Sequence[ItemResult]]]
 
 
 class _Reported:
@@ -48,12 +46,10 @@ class BlockingWaiter(_Reported):
 
     is_crowded = False
 
-    def __init__(
-        self, shared: Callable[[], Waiter], get: Callable[..., Awaitable[JobView]]
-    ) -> None:
+    def __init__(self, shared: Callable[[], Waiter], jobs: Jobs) -> None:
         super().__init__()
         self._shared = shared
-        self._get = get
+        self._jobs = jobs
         self._waiting: set[object] = set()  # Unlike a counter, a set needs no lock.
 
     async def wait(self, job_id: str, seconds: float) -> JobView:
@@ -63,7 +59,7 @@ class BlockingWaiter(_Reported):
             return await self._shared().wait(job_id, seconds)
         self._waiting.add(call := object())
         try:
-            return await self._get(job_id, wait=seconds)
+            return await self._jobs.get(job_id, wait=seconds)
         finally:
             self._waiting.discard(call)
 
@@ -71,10 +67,9 @@ class BlockingWaiter(_Reported):
 class Waiter(_Reported):
     """Waits for the jobs of one client on one event loop."""
 
-    def __init__(self, get: Get, ask: Ask) -> None:
+    def __init__(self, jobs: Jobs) -> None:
         super().__init__()
-        self._get = get
-        self._get_statuses = ask
+        self._jobs = jobs
         self._long_polls = 0
         # Job id -> futures of its waiters. True grants a long poll; False means that the job ended.
         self._waiters: dict[str, set[asyncio.Future[bool]]] = {}
@@ -102,7 +97,7 @@ class Waiter(_Reported):
     async def _long_poll(self, job_id: str, seconds: float) -> JobView:
         """Sends `GET /v1/jobs/{id}?wait=`, which the leader holds in `JobLongPolls.try_wait`."""
         try:
-            return await self._get(job_id, seconds)
+            return await self._jobs.get(job_id, wait=seconds)
         finally:
             self._release_long_poll()
 
@@ -114,7 +109,7 @@ class Waiter(_Reported):
             if has_long_poll:
                 return await self._long_poll(job_id, max(give_up_at - loop.time(), 0.0))
             async with self._reads:
-                return await self._get(job_id, None)
+                return await self._jobs.get(job_id)
         except ClientClosed as error:
             raise error if isinstance(error, ClosedMeanwhile) else ClosedMeanwhile() from error
 
@@ -170,7 +165,7 @@ class Waiter(_Reported):
     async def _round(self, ids: Sequence[str]) -> bool:
         ended = False
         for start in range(0, len(ids), ASK_IDS_MAX):
-            for item in await self._get_statuses(ids[start : start + ASK_IDS_MAX]):
+            for item in await self._jobs.status_many(ids[start : start + ASK_IDS_MAX]):
                 # An unknown job ends the wait too: its own request will say so.
                 if item.status in FINISHED or not item.ok:
                     ended = self._end(item.id) or ended

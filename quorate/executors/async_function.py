@@ -10,7 +10,7 @@ from typing import Any
 
 from ..application.attempts.forked_child_exit import end_child
 from ..application.context import GetContext
-from ..application.payload_binding import OPEN
+from ..application.payload_binding import AMBIGUOUS_FIRST_BYTES
 from ..application.tasks import Task
 from ..clients.payloads import LARGE_BYTES
 from ..wire.parsing.flags_encoded_as_whitespace import MARK_BYTES, SINGLE_ARGUMENT
@@ -34,8 +34,12 @@ class AsyncFunction(Executor):
             self._function = LoopMeter().around(self._function)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
-        """Decodes the payload and makes the coroutine."""
-        needs_binding = payload[:1] in OPEN and payload[:MARK_BYTES] != SINGLE_ARGUMENT
+        """Decodes the payload, calls the user's function, and returns its coroutine."""
+        # An object, null or an empty payload may stand for keyword arguments. Any other payload is
+        # the function's only argument.
+        needs_binding = (
+            payload[:1] in AMBIGUOUS_FIRST_BYTES and payload[:MARK_BYTES] != SINGLE_ARGUMENT
+        )
         if self._decode_argument is None or needs_binding or len(payload) >= LARGE_BYTES:
             return self._start_with_keywords(payload, get_context)
         try:

@@ -45,8 +45,8 @@ class JobTasks(JobPort):
         self._outcomes = OutcomeReporter(reports)
         self._variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[RunningAttempt] = deque()
-        # the next shared task, which is already scheduled
-        self._standby_task: asyncio.Task[None] | None = None
+        # The shared task that is scheduled to run the queue, but has not started yet.
+        self._next_task: asyncio.Task[None] | None = None
         self._changed: asyncio.Event | None = None
         # `resolve_references` resolves the references in a payload. `store_large_output` stores a
         # large output and returns its reference.
@@ -84,10 +84,10 @@ class JobTasks(JobPort):
         """Runs queued attempts one after another in this asyncio task, which is cheaper than one
         task for each attempt.
 
-        While more attempts are queued, `_standby_task` is scheduled. It takes over if an attempt
+        While more attempts are queued, a successor task is scheduled. It takes over if an attempt
         suspends. This task also ends after its time slice, and when an attempt has changed the task
         or a context variable."""
-        self._standby_task = None
+        self._next_task = None
         task, queue = cast(SharedTask, asyncio.current_task(self._loop)), self._queue
         # A task from a user's task factory cannot report `has_job_state`, so it runs only one job.
         slice_end = -math.inf
@@ -100,16 +100,16 @@ class JobTasks(JobPort):
             if executor.needs_own_task:
                 self._run_in_own_task(run)
                 continue
-            if queue and self._standby_task is None:
-                self._standby_task = self._create_shared_task()
-            standby_task, run.task = self._standby_task, task
+            if queue and self._next_task is None:
+                self._next_task = self._create_shared_task()
+            successor, run.task = self._next_task, task
             CURRENT.set(get_context := run.context)
             variables_before = variables.copy()
             await self._run_attempt(run, get_context)
-            if standby_task is None:
+            if successor is None:
                 return  # No other attempt was queued. Later attempts get a new task.
-            if standby_task is not self._standby_task:
-                # The standby task has started, so this attempt must have suspended.
+            if successor is not self._next_task:
+                # The successor has started, so this attempt must have suspended.
                 executor.needs_own_task = True
                 return
             try:  # Ends the task if the job has changed it.
@@ -123,7 +123,7 @@ class JobTasks(JobPort):
         has ended."""
         return isinstance(error, GeneratorExit) and asyncio.current_task(self._loop) is not task
 
-    async def _run_attempt(
+    async def _run_attempt(  # noqa: PLR0912  (a helper would cost every job a call)
         self, run: RunningAttempt, get_context: GetContext | None = None
     ) -> None:
         """Runs one attempt and queues its report. A caller that passes `get_context` must already
@@ -134,6 +134,7 @@ class JobTasks(JobPort):
         definition, begun_at = run.definition, self._loop.time() if WATCHERS else 0.0
         output: bytes | None = None
         error: BaseException | None = None
+        # Call the function, and encode what it returns.
         try:
             if run.stop_reason is not None:  # told to stop before the first step
                 raise asyncio.CancelledError
@@ -152,9 +153,9 @@ class JobTasks(JobPort):
             error = caught
         if forked_child_exit.is_child:
             forked_child_exit.end_child(error)
-        error = (
-            error if run.created_context is None else await self.finish_pending_steps(run, error)
-        )
+        if run.created_context is not None:
+            error = await self.finish_pending_steps(run, error)
+        # Queue the report, and forget the attempt.
         run.stop_at = 0.0  # Reporting does not count towards the timeout.
         if self.costs is not None and self.costs.in_flight:
             await self.costs.wait_sent(run.key)  # The cluster ignores the costs of a finished job.

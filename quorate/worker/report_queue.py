@@ -25,6 +25,9 @@ ITEM_OVERHEAD_BYTES = 32
 LIVE_LOG_CHARS_MAX = 1024 * 1024  # per report interval
 REPORT_INTERVAL_SECONDS = 0.1  # progress and live log lines may wait this long
 
+# The kind of a success without output or log. The other kinds are named after their frames.
+NO_OUTPUT = "no output"
+
 Item = tuple[Any, ...]  # starts with job_id, attempt
 Progress = tuple[float | None, str | None]
 _key_of = itemgetter(0, 1)
@@ -65,9 +68,9 @@ def _completed(seq: int, items: list[Item], credit: int) -> bytes:
 
 
 def _queues() -> dict[str, list[Item]]:
-    """Returns empty queues by kind of result. `plain` holds only the keys of successes without
-    output or log, which are the most common."""
-    return {"plain": [], "done": [], "failed": [], "released": []}
+    """Returns empty queues by kind of result. NO_OUTPUT, the most common kind, holds only
+    keys."""
+    return {NO_OUTPUT: [], "done": [], "failed": [], "released": []}
 
 
 class ReportQueue:
@@ -114,7 +117,7 @@ class ReportQueue:
         """Queues a success, and wakes the link that sends it, usually `StreamLink._write`."""
         self._credit += frees_slot
         if output is None and log is None:
-            if not (queued := self._queued["plain"]):
+            if not (queued := self._queued[NO_OUTPUT]):
                 self.wake.set()
             queued.append(key)
             self.held.add(key)
@@ -243,8 +246,9 @@ class ReportQueue:
         return frames
 
     def _add_results(self, frames: list[bytes]) -> None:
-        """Appends the result frames. The first of them also carries the credit."""
-        self._join_plain(if_alone=not self.columns)
+        """Appends the result frames. The first of them also carries the credit. Successes go in
+        `Completed` frames, or in `Done` frames if the node is too old for those."""
+        self._merge_successes(always=not self.columns)
         credit, self._credit = max(self._credit, 0), min(self._credit, 0)
         for kind, queued in self._queued.items():
             if not queued:
@@ -252,7 +256,7 @@ class ReportQueue:
             for items in self._chunks(queued):
                 self._seq += 1
                 self._unacked[self._seq] = (kind, items)
-                if kind == "plain" or (kind == "done" and self.columns):
+                if kind == NO_OUTPUT or (kind == "done" and self.columns):
                     frames.append(_completed(self._seq, items, credit))
                 else:
                     frames.append(encode((kind, self._seq, items, credit)))
@@ -262,11 +266,12 @@ class ReportQueue:
         if credit:
             frames.append(encode(("credit", credit)))
 
-    def _join_plain(self, *, if_alone: bool) -> None:
-        """Merges the plain successes with the other successes, so that they share a frame."""
-        if if_alone or self._queued["done"]:
-            self._queued["done"] += [(*key, None, None) for key in self._queued["plain"]]
-            self._queued["plain"] = []
+    def _merge_successes(self, *, always: bool) -> None:
+        """Moves the successes without output to the other successes, so that they share a frame.
+        Unless `always` is set, it does so only if there are other successes."""
+        if always or self._queued["done"]:
+            self._queued["done"] += [(*key, None, None) for key in self._queued[NO_OUTPUT]]
+            self._queued[NO_OUTPUT] = []
 
     def _next_number(self) -> int:
         self._seq += 1
@@ -312,7 +317,7 @@ class ReportQueue:
         frame = self._unacked.pop(seq, None)
         if frame is not None:
             kind, items = frame
-            self.held.difference_update(items if kind == "plain" else map(_key_of, items))
+            self.held.difference_update(items if kind == NO_OUTPUT else map(_key_of, items))
             if self.checkpoints:
                 self.checkpoints.forget(map(_key_of, items))
             if self.measures:
@@ -361,7 +366,7 @@ class ReportQueue:
         """Takes the queued results, progress and log lines for polling. A result is held until
         `release_acknowledged`."""
         self.wake.clear()
-        self._join_plain(if_alone=True)
+        self._merge_successes(always=True)
         taken = [Result(kind, item) for kind, items in self._queued.items() for item in items]
         self._queued = {kind: [] for kind in self._queued}
         self._text_bytes = self._credit = 0

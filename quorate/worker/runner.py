@@ -120,7 +120,7 @@ class Runner(JobTasks):
         """Starts these jobs. A duplicate is ignored, and its credit is returned."""
         for job in jobs:
             key = job.job_id, job.attempt
-            self._enqueue(
+            self._queue_attempts(
                 job,
                 (key,),
                 (job.payload,),
@@ -129,15 +129,15 @@ class Runner(JobTasks):
                 job.has_steps,
                 job.logical,
             )
-        self._start_task_and_timer()
+        self._start_task_and_timer()  # Continues in `JobTasks._run_queued`.
 
     def start_homogeneous(self, jobs: HomogeneousJobs) -> None:
         """Starts a homogeneous batch: jobs with the same task and options."""
         keys = zip(jobs.job_ids, jobs.attempts, strict=True)
-        self._enqueue(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
+        self._queue_attempts(jobs, keys, jobs.payloads, jobs.failures or repeat(0))
         self._start_task_and_timer()
 
-    def _enqueue(
+    def _queue_attempts(
         self,
         options: Assignment | HomogeneousJobs,
         keys: Iterable[Key],
@@ -186,8 +186,8 @@ class Runner(JobTasks):
 
     def _start_task_and_timer(self) -> None:
         """Starts the asyncio task that runs queued attempts, and the timer that checks timeouts."""
-        if self._queue and self._standby_task is None:
-            self._standby_task = self._create_shared_task()
+        if self._queue and self._next_task is None:
+            self._next_task = self._create_shared_task()
         if self._sweeper is None and self._running:
             self._sweep_due = self._loop.time() + SWEEP_SECONDS
             self._sweeper = self._loop.call_later(SWEEP_SECONDS, self._sweep)
@@ -367,7 +367,7 @@ class Runner(JobTasks):
             self._sweeper.cancel()
         if self._alarm is not None:  # Its timer would survive even an `exec`.
             self._alarm.close()
-        tasks = [*filter(None, [self._standby_task])]
+        tasks = [*filter(None, [self._next_task])]
         for run in running:
             run.is_reported = True  # It has not failed, and runs again elsewhere.
             tasks += [run.task] if run.task is not None else []

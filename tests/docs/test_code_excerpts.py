@@ -1,4 +1,7 @@
-"""The page that follows one job through the code quotes lines and functions that still exist.
+"""The page that follows one job through the code describes the code as it is.
+
+A real job makes the calls of each call chain, and each link leads to the line of its function.
+After functions have moved, update the links with `python tests/docs/test_code_excerpts.py`.
 
 An excerpt is a `py` block after a paragraph that starts with a link to a function's file. Each of
 its lines must occur in that function, in the same order. Indentation does not count, and lines that
@@ -8,22 +11,39 @@ the page does not quote may change freely.
 from __future__ import annotations
 
 import ast
+import asyncio
 import re
+import sys
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
+from types import FrameType
+from typing import NamedTuple
+
+from quorate import Scheduler
+from quorate.testing import local_node
+from quorate.worker import Worker
 
 PAGE = Path(__file__).parents[2] / "docs/understand/one-job.md"
 EXCERPT = re.compile(
-    r"^\[`(?P<name>[\w.]+)`\]\((?P<link>\S+\.py)\)(?:.+\n)+\n```py\n(?P<code>(?s:.*?))^```",
+    r"^\[`(?P<name>[\w.]+)`\]\((?P<link>\S+\.py)(?:#L\d+)?\)(?:.+\n)+\n```py\n(?P<code>(?s:.*?))^```",
     re.MULTILINE,
 )
 CHAIN = re.compile(r"^Call chain: (?:.+\n)+", re.MULTILINE)
 OMISSION = "..."
+LINE_LINK = re.compile(r"\[`(?P<name>[\w.]+)`\]\((?P<link>\S+\.py)#L(?P<line>\d+)\)")
+HOP = re.compile(r"(?P<arrow>[→⇢]?)\s*\[?`(?P<name>[\w.]+)`(?:\]\((?P<link>[^#)]+))?")
+DRIFT_LINES = 15  # A link may miss its function by this much, so that most edits need no update.
+
+
+class Function(NamedTuple):
+    line: int
+    stripped_lines: list[str]
 
 
 @cache
-def functions(file: Path) -> dict[str, list[str]]:
-    """Returns the stripped lines of each function and method in the file, by qualified name."""
+def functions(file: Path) -> dict[str, Function]:
+    """Returns each function and method in the file, by qualified name."""
     text = file.read_text(encoding="utf-8")
     lines = [line.strip() for line in text.split("\n")]
     found = {}
@@ -33,7 +53,9 @@ def functions(file: Path) -> dict[str, list[str]]:
         )
         for each in members:
             if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
-                found[prefix + each.name] = lines[each.lineno - 1 : each.end_lineno]
+                found[prefix + each.name] = Function(
+                    each.lineno, lines[each.lineno - 1 : each.end_lineno]
+                )
     return found
 
 
@@ -41,7 +63,7 @@ def stale_excerpts(page: Path) -> list[str]:
     """Returns a message for the first outdated line of each excerpt."""
     stale = []
     for name, link, code in EXCERPT.findall(page.read_text(encoding="utf-8")):
-        remaining = iter(functions(page.parent / link).get(name, ()))
+        remaining = iter(functions(page.parent / link).get(name, Function(0, [])).stripped_lines)
         for line in map(str.strip, code.splitlines()):
             if line != OMISSION and line not in remaining:  # `in` consumes lines up to the match.
                 stale.append(f"{name} in {link} does not have this line here: {line}")
@@ -52,11 +74,87 @@ def stale_excerpts(page: Path) -> list[str]:
 def unknown_calls(page: Path) -> list[str]:
     """Returns the names in call chains that no file which the page links to defines."""
     text = page.read_text(encoding="utf-8")
-    links = set(re.findall(r"\]\((\S+\.py)\)", text))
+    links = set(re.findall(r"\]\((\S+\.py)[#)]", text))
     known = {name for link in links for name in functions(page.parent / link)}
     known |= {name.rpartition(".")[2] for name in known}
     named = re.findall(r"`([\w.]+)`", "".join(CHAIN.findall(text)))
     return [name for name in named if name not in known]
+
+
+def with_current_lines(page: Path, drift_lines: int = 0) -> str:
+    """Returns the page with corrected links where they miss by more than `drift_lines`."""
+
+    def corrected(link: re.Match[str]) -> str:
+        line = functions(page.parent / link["link"])[link["name"]].line
+        if abs(line - int(link["line"])) <= drift_lines:
+            return link[0]
+        return f"[`{link['name']}`]({link['link']}#L{line})"
+
+    return LINE_LINK.sub(corrected, page.read_text(encoding="utf-8"))
+
+
+Place = tuple[str, str]  # a file, and the unqualified name of a function in it
+
+
+def promised_calls(text: str) -> set[tuple[Place | None, Place]]:
+    """Returns the (caller, callee) pairs of the chains. None stands for any caller."""
+    calls: set[tuple[Place | None, Place]] = set()
+    for chain in CHAIN.findall(text):
+        file, hops = "", []
+        for arrow, name, link in HOP.findall(chain):
+            file = str((PAGE.parent / link).resolve()) if link else file
+            hops.append((arrow, (file, name.rpartition(".")[2])))
+        for (_, caller), (arrow, callee) in pairwise(hops):
+            calls |= {(None, caller), (caller if arrow == "→" else None, callee)}
+    return calls
+
+
+async def test_a_real_job_makes_the_calls_of_every_chain() -> None:
+    missing = promised_calls(PAGE.read_text(encoding="utf-8").partition("## Other paths")[0])
+    assert len(missing) > 50
+    loop, is_polled = asyncio.get_running_loop(), asyncio.Event()
+
+    def place(frame: FrameType) -> Place:
+        return frame.f_code.co_filename, frame.f_code.co_name
+
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        if event == "call" and (caller := frame.f_back) is not None:
+            if caller.f_code.co_qualname.startswith("FastPath."):  # the decorator of step 8
+                caller = caller.f_back
+            missing.difference_update({(None, place(frame)), (place(caller), place(frame))})
+            if frame.f_code.co_qualname == "JobLongPolls.try_wait":
+                loop.call_soon(is_polled.set)
+
+    async with local_node() as url:
+        app = Scheduler(url)
+
+        @app.task()
+        async def resize(path: str) -> str:
+            await is_polled.wait()
+            return f"small/{path}"
+
+        async with Worker(app, nodes=[url]) as worker:
+            await worker.registered.wait()
+            # The first job, or one that meets a stall of the machine, may take another path.
+            for _ in range(20):
+                is_polled.clear()
+                sys.setprofile(on_event)
+                try:
+                    handle = await resize.submit("a.jpg")
+                    assert await handle.result() == "small/a.jpg"
+                finally:
+                    sys.setprofile(None)
+                if not missing:
+                    break
+        await app.close()
+    assert missing == set()
+
+
+def test_links_lead_to_their_functions() -> None:
+    """If this fails, run `python tests/docs/test_code_excerpts.py`."""
+    text = PAGE.read_text(encoding="utf-8")
+    assert len(LINE_LINK.findall(text)) > 30
+    assert with_current_lines(PAGE, DRIFT_LINES) == text
 
 
 def test_every_quoted_line_is_in_its_function() -> None:
@@ -88,3 +186,7 @@ def test_outdated_lines_and_names_are_found(tmp_path: Path) -> None:
     page.write_text(text, encoding="utf-8")
     assert [each.rpartition(" ")[2] for each in stale_excerpts(page)] == ["b()", "d()", "a()"]
     assert unknown_calls(page) == ["B.f", "gone"]
+
+
+if __name__ == "__main__":
+    PAGE.write_text(with_current_lines(PAGE), encoding="utf-8")

@@ -44,7 +44,8 @@ def dead_links(page: Path) -> list[str]:
             continue
         path, _, heading = link.partition("#")
         target = (page.parent / path).resolve() if path else page
-        is_there = target.exists() and (not heading or heading in anchors(target))
+        is_line = target.suffix == ".py" and re.fullmatch(r"L\d+", heading)
+        is_there = target.exists() and (not heading or is_line or heading in anchors(target))
         if not is_there:
             dead.append(link)
     return dead

@@ -19,12 +19,12 @@ class Cluster:
         self.held: list[str] = []
         self.changed = asyncio.Event()
 
-    async def get(self, job_id: str, seconds: float | None) -> JobView:
-        if seconds:
+    async def get(self, job_id: str, wait: float | None = None) -> JobView:
+        if wait:
             self.held.append(job_id)
             self.changed.set()
             try:
-                async with asyncio.timeout(seconds):
+                async with asyncio.timeout(wait):
                     await self.ended[job_id].wait()
             except TimeoutError:
                 pass
@@ -34,7 +34,7 @@ class Cluster:
         status = "completed" if self.ended[job_id].is_set() else "running"
         return JobView(job_id=job_id, name="t", status=status)
 
-    async def ask(self, ids: Sequence[str]) -> Sequence[ItemResult]:
+    async def status_many(self, ids: Sequence[str]) -> Sequence[ItemResult]:
         return [ItemResult(id=each, status="running") for each in ids]  # the news comes too late
 
     async def until_held(self, *job_ids: str) -> None:
@@ -47,7 +47,7 @@ async def test_a_free_place_goes_to_the_newest_job(monkeypatch: pytest.MonkeyPat
     """A job that calls itself ends after all that came later."""
     monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
-    waiter = waiting.Waiter(cluster.get, cluster.ask)
+    waiter = waiting.Waiter(cluster)
     first = asyncio.create_task(waiter.wait("1", 0.01))
     await cluster.until_held("1")
     waits = {n: asyncio.create_task(waiter.wait(n, 60)) for n in ("2", "4", "5", "3")}
@@ -69,7 +69,7 @@ async def test_a_free_place_goes_to_the_newest_job(monkeypatch: pytest.MonkeyPat
 async def test_who_gives_up_with_a_place_passes_it_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
-    waiter = waiting.Waiter(cluster.get, cluster.ask)
+    waiter = waiting.Waiter(cluster)
     first, second, third = (asyncio.create_task(waiter.wait(n, 60)) for n in ("1", "2", "3"))
     await cluster.until_held("1")
     first.cancel()

@@ -53,17 +53,7 @@ class Delivery:
         """
         if (ranges := id_ranges(jobs)) and self.try_deliver_ranges(session, ranges, reserved):
             return
-        # Leave out the jobs that have changed, must stop or cannot be decrypted.
-        sendable = self._still_assigned(session, rows_of(jobs, self._raft.state))
-        if len(sendable) < len(jobs) and (changed := self._cancelled_or_edited(session, jobs)):
-            self._spawn(self._release(session.worker_id, changed))
-        have_extras = [job.extra for job in sendable].count(None) < len(sendable)
-        if have_extras and (stopping := [*filter(is_stopping, sendable)]):
-            sendable = [job for job in sendable if not is_stopping(job)]
-            self._spawn(self._release(session.worker_id, stopping))
-        data_keys = self._proposer.sealer.data_keys
-        if data_keys.is_on:
-            sendable = self._decryptable(data_keys, session, sendable)
+        sendable, have_extras = self._sendable_jobs(session, jobs)
         if len(sendable) < reserved:
             session.refund(reserved - len(sendable))
             self._wake_dispatcher()
@@ -74,6 +64,7 @@ class Delivery:
             self._spawn(self._release(session.worker_id, sendable))
             return
         self.sent_total += len(sendable)
+        data_keys = self._proposer.sealer.data_keys
         tables, decryptor = self._raft.state.tables, data_keys if data_keys.is_on else None
         assigned = Assigned(
             sendable, tables.checkpoints, decryptor, tables.functions, have_extras=have_extras
@@ -93,6 +84,21 @@ class Delivery:
         self.sent_total += count
         session.sink.send_jobs(AssignedTogether(found))
         return True
+
+    def _sendable_jobs(self, session: Session, jobs: Sequence[Job]) -> tuple[Sequence[Job], bool]:
+        """Release the jobs that have changed, must stop or cannot be decrypted. Return the others,
+        and whether any of them may have optional fields (`Job.extra`)."""
+        sendable = self._still_assigned(session, rows_of(jobs, self._raft.state))
+        if len(sendable) < len(jobs) and (changed := self._cancelled_or_edited(session, jobs)):
+            self._spawn(self._release(session.worker_id, changed))
+        have_extras = [job.extra for job in sendable].count(None) < len(sendable)
+        if have_extras and (stopping := [*filter(is_stopping, sendable)]):
+            sendable = [job for job in sendable if not is_stopping(job)]
+            self._spawn(self._release(session.worker_id, stopping))
+        data_keys = self._proposer.sealer.data_keys
+        if data_keys.is_on:
+            sendable = self._decryptable(data_keys, session, sendable)
+        return sendable, have_extras
 
     def _decryptable(
         self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]

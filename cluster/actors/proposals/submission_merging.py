@@ -73,12 +73,12 @@ class SubmissionBatcher:
         merged = self._open_merged
         if merged is None or merged.is_closed:
             merged = _MergedSubmissions(self)
-            self._enqueue(merged)
+            self._propose_lazily(merged)
             self._open_merged = merged
         self._proposer.count_submission()
         return merged.add(group)
 
-    def _enqueue(self, lazy: LazyProposals) -> None:
+    def _propose_lazily(self, lazy: LazyProposals) -> None:
         if self.waiting_bytes >= WAITING_BYTES_MAX:
             raise Overloaded("too many submissions are waiting to be committed")
         self._proposer.propose_lazily(lazy)
@@ -88,7 +88,8 @@ class SubmissionBatcher:
         command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
         *attachments: KeyCommand | NoteJobs | AdvanceFunctions,
     ) -> asyncio.Future[Result]:
-        """Submit a command without merging it. Errors are the same as for `Proposer.propose`.
+        """Queue a complete command, and return a future for its result. Unlike `submit`, this never
+        adds other callers' jobs to the command. Errors are the same as for `Proposer.propose`.
 
         The commands in `attachments` follow it in the same entry, and carry the jobs' keys, notes
         or initial steps. Jobs with keys skip immediate dispatch, because the dispatcher enforces
@@ -107,7 +108,7 @@ class SubmissionBatcher:
         singles = self._open_singles
         if singles is None or singles.is_closed:
             singles = _SingleJobSubmissions(self, self._immediate)
-            self._enqueue(singles)  # The proposer calls `singles.build` in a later turn.
+            self._propose_lazily(singles)  # The proposer calls `singles.build` in a later turn.
             self._open_singles = singles
         self._proposer.count_submission()
         return singles.add(command)

@@ -112,7 +112,7 @@ class FastConnection(asyncio.Protocol):
         self._transport = None
         self._fast_connections.discard(self)
         if self._request_length:
-            self._handler.on_disconnect(self._respond)
+            self._handler.on_disconnect(self._send_response)
 
     def data_received(self, data: bytes) -> None:
         self._idle_checks = 0
@@ -139,7 +139,7 @@ class FastConnection(asyncio.Protocol):
         if head_end > 0 and received[0] == _GET:
             self._request_length = head_end + len(HEAD_END)
             request = parse_wait_head(received[:head_end])
-            if request is None or not self._handler.try_wait(request, self._respond):
+            if request is None or not self._handler.try_wait(request, self._send_response):
                 self._request_length = 0
                 self._hand_over(is_refused=request is not None)
             return
@@ -152,11 +152,11 @@ class FastConnection(asyncio.Protocol):
         if len(received) < body_end:
             return
         self._request_length = body_end
-        if not self._handler.try_submit(head, received[body_start:body_end], self._respond):
+        if not self._handler.try_submit(head, received[body_start:body_end], self._send_response):
             self._request_length = 0
             self._hand_over(is_refused=True)
 
-    def _respond(self, response: bytes | None) -> None:
+    def _send_response(self, response: bytes | None) -> None:
         length, self._request_length = self._request_length, 0
         transport = self._transport
         if transport is None or transport.is_closing():

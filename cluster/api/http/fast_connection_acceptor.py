@@ -55,7 +55,7 @@ from cluster.api.jobs.fast_submission import (
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response
 from cluster.api.jobs.many.batch_submission import accepted
-from cluster.api.jobs.validated_options_cache import PlanCache
+from cluster.api.jobs.validated_options_cache import ValidatedOptionsCache
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected, Submitted
@@ -99,7 +99,7 @@ class Acceptor:
         self._origins = Origins(services.settings)
         self._rate_limits = rate_limits or SubmissionQuotas()
         self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
-        self._options_cache = PlanCache(services)
+        self._options_cache = ValidatedOptionsCache(services)
         self.waits = JobLongPolls(services, self._keyring)
         self._fast_connections = FastConnections()
         self._listener: asyncio.Server | None = None
@@ -244,12 +244,12 @@ class Acceptor:
         reply: Reply,
         future: asyncio.Future[Any],
     ) -> None:
-        """Responds with the new job's id. `_respond` handles all other outcomes."""
+        """Responds with the new job's id. `_respond_to_submission` handles all other outcomes."""
         if quotas:
             self._services.quota_reservations.end(quotas)
         result = future.exception() or future.result()
         if type(result) is not Submitted or result.replayed or head.is_minimal:
-            self._respond(principal, head, reply, future)
+            self._respond_to_submission(principal, head, reply, future)
             return
         raft = self._services.raft
         headers = common_headers(raft.applied_index, raft.leader_http)
@@ -268,10 +268,12 @@ class Acceptor:
             return False
         self._rate_limits.record_usage(principal, submission.size)
         self.submitted_total += 1
-        future.add_done_callback(partial(self._respond, principal, submission.head, reply))
+        future.add_done_callback(
+            partial(self._respond_to_submission, principal, submission.head, reply)
+        )
         return True
 
-    def _respond(
+    def _respond_to_submission(
         self,
         principal: Principal,
         head: SubmissionHead,
@@ -280,9 +282,8 @@ class Acceptor:
     ) -> None:
         error = future.exception()
         if isinstance(error, NotLeader):
-            self._pass_to_server(
-                principal, head, reply
-            )  # Nothing was applied, so the new leader can take it.
+            # Nothing was applied, so the new leader can take it.
+            self._pass_to_server(principal, head, reply)
         elif error is not None:
             reply(self._error_response(error, head.path))
         else:
@@ -292,9 +293,8 @@ class Acceptor:
             elif head.path == JOBS_PATH:
                 self._respond_with_job(reply, result.first)
             elif result.replayed:
-                self._pass_to_server(
-                    principal, head, reply
-                )  # It looks up what was accepted the first time.
+                # The ordinary server looks up what was accepted the first time.
+                self._pass_to_server(principal, head, reply)
             else:
                 headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
                 reply(http_response(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))

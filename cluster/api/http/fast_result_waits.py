@@ -45,7 +45,7 @@ class JobLongPolls:
         loop, job_id = asyncio.get_running_loop(), request.job_id
         job = services.raft.state.tables.jobs.get(job_id) if request.seconds else None
         if job is None:  # The job is finished or unknown, or the client does not want to wait.
-            loop.call_soon(self._respond, request, reply)
+            loop.call_soon(self._respond_with_job, request, reply)
             return True
         if not principal.sees(job.spec_row.spec.queue):
             return False
@@ -69,7 +69,7 @@ class JobLongPolls:
         """Answers with the job as it is now, unless the request is over already."""
         if self._polls.get(poll.reply) is poll:
             self.forget(poll.reply)
-            self._respond(poll.request, poll.reply)
+            self._respond_with_job(poll.request, poll.reply)
 
     def close(self) -> None:
         """Ends all waits early, so that their clients ask another node."""
@@ -97,7 +97,7 @@ class JobLongPolls:
             return None
         return principal if principal.sees_payloads and principal.may(READ_QUEUE) else None
 
-    def _respond(self, request: WaitRequest, reply: Reply) -> None:
+    def _respond_with_job(self, request: WaitRequest, reply: Reply) -> None:
         try:
             rendered = self._render(request)
         except Exception:

@@ -65,7 +65,7 @@ class Plan(NamedTuple):
     stamp: tuple[object, ...]
 
 
-class PlanCache:
+class ValidatedOptionsCache:
     """The plans of one node. `PRINCIPAL` must hold the principal that the methods are given."""
 
     def __init__(self, services: Services) -> None:

@@ -139,17 +139,7 @@ class WorkerConnection:
 
     def send_jobs(self, jobs: Assigned) -> None:
         """Sends assigned jobs to the worker, which receives them in `StreamLink._read`."""
-        groups, rows = jobs.columns() if self._accepts_columns else ([], jobs.rows())
-        # Adapt the jobs to the worker's tenant and to what its release understands.
-        if not self._accepts_woken:
-            rows = self._without_functions(rows)
-        if self._prefix:
-            groups = [replace(each, queue=self._name_in_tenant(each.queue)) for each in groups]
-            rows = [*map(self._in_tenant, rows)]
-        if not self._accepts_trace_context:
-            groups, rows = frame_codec.without_origins(groups, rows)
-        if not self._accepts_nulls:
-            groups, rows = frame_codec.plain_nulls(groups, rows)
+        groups, rows = self._adapt_to_worker(jobs)
         for group in groups:
             if sum(map(len, group.payloads)) <= frame_codec.JOBS_BYTES_MAX:
                 self._send_queue.put(encode(group))
@@ -161,6 +151,23 @@ class WorkerConnection:
             return
         for part in frame_codec.in_parts(rows):  # encoded on sending, to avoid copies in the queue
             self._send_queue.put_later(partial(frame_codec.encode_jobs, part))
+
+    def _adapt_to_worker(
+        self, jobs: Assigned
+    ) -> tuple[list[from_node.HomogeneousJobs], list[from_node.Assignment]]:
+        """Returns the jobs as groups of similar jobs and as single jobs, adapted to the worker's
+        tenant and to what its release understands."""
+        groups, rows = jobs.columns() if self._accepts_columns else ([], jobs.rows())
+        if not self._accepts_woken:
+            rows = self._without_functions(rows)
+        if self._prefix:
+            groups = [replace(each, queue=self._name_in_tenant(each.queue)) for each in groups]
+            rows = [*map(self._in_tenant, rows)]
+        if not self._accepts_trace_context:
+            groups, rows = frame_codec.without_origins(groups, rows)
+        if not self._accepts_nulls:
+            groups, rows = frame_codec.plain_nulls(groups, rows)
+        return groups, rows
 
     def _without_functions(self, rows: list[from_node.Assignment]) -> list[from_node.Assignment]:
         """Filters out and postpones jobs with saved steps, which an old worker would run again."""

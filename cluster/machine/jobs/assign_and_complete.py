@@ -20,7 +20,7 @@ from cluster.machine.jobs.ending.side_data_for_history import needs_lookup, take
 from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.storage import bulk_fast_paths
-from cluster.machine.jobs.storage.running_jobs import Completed
+from cluster.machine.jobs.storage.running_jobs import CompletionSummary
 from cluster.machine.jobs.storage.starting import start_attempts
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.state import State
@@ -116,10 +116,10 @@ def _complete_and_clean_up(
     return refused
 
 
-@bulk_fast_paths.complete.with_fallback
+@bulk_fast_paths.complete.with_fallback  # That fast path takes only reports of many jobs.
 def _remove_completed(
     state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
-) -> Completed:
+) -> CompletionSummary:
     """Remove each job whose report matches its current attempt and worker, and add a `Finished` to
     the effects. The worker id 0 matches any worker."""
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
@@ -162,7 +162,7 @@ def _remove_completed(
         output = outputs[index] if outputs is not None else None
         log = (logs[index] or "") if logs is not None else ""
         needs = needs_of(job_id) if needs_of is not None else None
-        finished.append(Finished(job, now_ms, output, "", "", log, needs))
+        finished.append(Finished(job, now_ms, output, log=log, needs=needs))
     shared = groupby([(job.spec_row, job.timer) for job in done])
     counts = [(spec_row, timer, len(list(run))) for (spec_row, timer), run in shared]
     if workers.rates or tables.spending:

@@ -152,7 +152,7 @@ RESOURCE_TYPE = ResourceType(
         "jobs.assign_and_complete",
         "jobs.job_changes",
         "jobs.ending.failed_attempts",
-        "jobs.immediate_dispatch",
+        "jobs.same_entry_assignment",
         "jobs.ending.app_release_expiry",
         "jobs.keys.rate_limit_cost_correction",
         "jobs.keys.attach_limit_keys",

@@ -47,10 +47,10 @@ class SimulatedRunner(Runner):
         super().__init__(*parts)
         self._variables.run(SEES_SKIPPED_TIME.set, True)
 
-    def _enqueue(self, *parts: Any, **more: Any) -> None:
+    def _queue_attempts(self, *parts: Any, **more: Any) -> None:
         token = SEES_SKIPPED_TIME.set(True)
         try:
-            super()._enqueue(*parts, **more)
+            super()._queue_attempts(*parts, **more)
         finally:
             SEES_SKIPPED_TIME.reset(token)
 

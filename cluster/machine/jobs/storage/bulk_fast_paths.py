@@ -34,7 +34,7 @@ from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.jobs.storage.running_jobs import Completed, Runs
+from cluster.machine.jobs.storage.running_jobs import CompletionSummary, Runs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.snapshot_columns import spread
 from cluster.machine.jobs.storage.waiting_job_ranges import Run
@@ -91,7 +91,7 @@ class FastPath(Generic[P, R]):
 @FastPath
 def complete(
     state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
-) -> Completed | None:
+) -> CompletionSummary | None:
     """Remove completed jobs from the table and from their workers, and report them. The caller
     updates counters and side tables."""
     if len(worker_ids) < BULK_JOBS_MIN or not state.uses_fast_paths:
@@ -146,7 +146,7 @@ def _complete_slices(
 
 def _complete_rows(
     state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
-) -> Completed | None:
+) -> CompletionSummary | None:
     """Complete ordinary rows column by column."""
     tables, ids = state.tables, command.job_ids
     rows = tables.jobs.part_holding(ids[0])

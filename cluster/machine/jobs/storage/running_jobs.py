@@ -18,7 +18,7 @@ Columns = tuple[SpecRow, list[int], list[int], list[bytes]]
 Runs = list[tuple[SpecRow, Timer | None, int]]  # (spec, timer, count) of neighbouring jobs
 # The outcome of a completion: the jobs that may have side data, their ids, the runs of all
 # completed jobs, and the indexes of the refused reports.
-Completed = tuple[list[Job], set[int], Runs, list[int]]
+CompletionSummary = tuple[list[Job], set[int], Runs, list[int]]
 
 
 class RunningJobs(Struct, kw_only=True, gc=False):
