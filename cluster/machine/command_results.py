@@ -74,7 +74,8 @@ class Submitted(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Settled(Struct, array_like=True, frozen=True, gc=False):
-    """The command was applied to all jobs except the stale or unknown ones in `refused`."""
+    """The result of a command for many jobs. The command was applied to all of them except the
+    stale or unknown ones in `refused`."""
 
     refused: list[int]
 
@@ -121,7 +122,7 @@ class AssignedIds(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Numbered(Struct, array_like=True, frozen=True, gc=False):
-    """The number that identifies the object that the command created."""
+    """The result of a command that creates an object: the number that identifies the object."""
 
     number: int
 

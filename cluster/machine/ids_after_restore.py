@@ -87,9 +87,9 @@ def opening(
 
 
 def after_failover(state: State, clock_ms: int, rank: int = 0) -> Command:
-    """Return the command with which a new generation skips the numbers that the previous one may
-    have issued without replicating them. Regions that fail over side by side differ in `rank`,
-    so that a job id of one region does not name another job in the other."""
+    """Return the command that advances ids, versions and fencing tokens after a failover to a
+    standby region, past those that the old region may have issued without replicating them. Regions
+    that fail over side by side differ in `rank`, so that they do not issue the same job ids."""
     skips = min(1 + SKIPS_PER_RANK * rank, IDS_SKIPPED_MAX // FAILOVER_IDS)
     clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
     attempts = _attempts_from(state, clock_ms, FAILOVER_VERSIONS)

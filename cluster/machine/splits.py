@@ -73,7 +73,8 @@ class CancelSplit(Struct, array_like=True, frozen=True, gc=False, tag=307):
 
 
 class EndSplit(Struct, array_like=True, frozen=True, gc=False, tag=308):
-    """Record that the members of a founded or cancelled split have left this cluster."""
+    """Finish a split, after the new cell was founded or the split was cancelled. It records that
+    the nodes meant for the new cell have left this cluster."""
 
     number: Count
 

@@ -142,7 +142,8 @@ class Keys(Rows[str, Key]):
                 self.drop(row.id)
 
     def make_room(self, new: Key) -> None:
-        """End the oldest session of this person or program if one more would be too many."""
+        """Delete the oldest single sign-on session keys of the new key's owner, so that the owner
+        has no more than SESSIONS_MAX sessions."""
         own = [
             row
             for row in self._rows.values()

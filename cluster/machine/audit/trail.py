@@ -159,7 +159,9 @@ def tenant_in(signature: str) -> str:
 
 
 class AuditShares:
-    """The table of entries that have left the audit trail, by tenant."""
+    """The table of older audit entries that the trail has evicted, by tenant. When this table is
+    full, the tenant with the most entries loses its oldest, so a busy tenant cannot displace
+    others."""
 
     section = "audit_shares"
     row = Entry

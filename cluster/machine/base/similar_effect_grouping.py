@@ -15,7 +15,7 @@ ALL_MADE: dict[int, Any] = {}
 
 
 class LazyRun(Protocol[T_co]):
-    """A lazy run, whose entries are built only when `each` is called."""
+    """A sequence of similar effects, one per job, that are built only when `each` is called."""
 
     @property
     def ids(self) -> Sequence[int]: ...
@@ -57,8 +57,8 @@ class RunList(list[T], Generic[T]):
         self.runs.append((start, count))
 
     def parts(self) -> Iterator[tuple[list[T], int]]:
-        """Yield `(entries, times)`: a run as its first entry and its length, other entries with
-        1."""
+        """Yield the list as `(entries, times)` pairs. A run of similar entries comes as its first
+        entry and its length. The entries between runs come with `times` 1."""
         at = 0
         for start, count in self.runs:
             if at < start:
@@ -85,7 +85,8 @@ class RunList(list[T], Generic[T]):
         return () if together is None else together.ids
 
     def like_last(self) -> T:
-        """Return the last entry, or the stand-in for it if it is lazy."""
+        """Return the last entry without materialising the list. If that entry belongs to a lazy
+        run, return the run's first entry, which is similar."""
         return super().__getitem__(-1)
 
     def similar_runs(self) -> Iterator[tuple[T, int]]:

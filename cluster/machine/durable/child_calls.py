@@ -62,7 +62,8 @@ IMMEDIATE_WATCHER_KINDS.add(CALLERS)
 
 
 def call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:
-    """Create the job, or find the one that has its unique key, and wait for it."""
+    """Apply a function's call of a child job: create the child, or find the job that has its unique
+    key, and open a wait for its end. Return 0 or the rejection."""
     tables, first = state.tables, state.next_job_id
     if move.end is not None:
         functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
@@ -272,7 +273,8 @@ def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) 
 
 
 def _pass_on(state: State, row: Caller, job_id: int) -> bool:
-    """Gives the call to another function that waits for it. Returns whether there is one."""
+    """Make another function that waits for this child job its owner, so that the child need not be
+    cancelled. Return whether there is such a function."""
     for other in state.tables.callers.callers_of(job_id) if state.level >= ISOLATION else ():
         function = functions(state).find(other.job_id)
         waits = function.waits if function is not None and other is not row else ()

@@ -75,7 +75,8 @@ def _fits_tenant(state: State, tenant: str, size: int) -> bool:
 
 
 def make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | None]:
-    """Drop spare events of the sender's tenant until the new event fits, or refuse it."""
+    """Evict stored events of the sender's tenant until a new event fits. Return the rejection if
+    only events that must stay are left."""
     if has_room(state, name, payload_bytes):
         return None
     table, tenant = state.tables[Backlogs], tenant_of(state, name)
@@ -178,8 +179,8 @@ def keep(state: State, event: PastEvent) -> None:
 
 
 def check(state: State, name: str, due_ms: int, effects: Effects) -> None:
-    """Forget the events whose ttl has passed and to which no live job is entitled. This is a timer
-    handler."""
+    """Drop the stored events of this name whose ttl has passed and that are older than every live
+    job. This is a timer handler."""
     table = state.tables[Backlogs]
     row = table.by_name.get(name)
     if row is None or key_bucket(row.check_ms) != due_ms:

@@ -63,7 +63,8 @@ MOVES_PER_STEP = 500
 
 
 def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
-    """Note that the event in the record of this number reached only a cancelled wait."""
+    """Mark the event in journal record `number` as unconsumed, because the function cancelled the
+    wait that received it. A restart (continue-as-new) then carries the event over."""
     record = row.records[number - 1] if number <= len(row.records) else None
     if record is None or record.kind != RECEIVED or record.event.startswith(MAILBOX):
         return Rejected.NOT_READY
@@ -72,10 +73,11 @@ def note_unclaimed(row: Function, attempt: int, number: int) -> Rejected | int:
 
 
 def _take_unclaimed(row: Function, attempt: int) -> tuple[Record, ...]:
-    """Return the events that this attempt gave back, as the first records of the next round.
+    """Return the unconsumed events of this attempt as the first journal records after a restart
+    (continue-as-new).
 
-    The function's next wait for such an event takes it over. Events that earlier attempts gave back
-    are ignored, because a replay may have taken another path.
+    Such an event reached only a cancelled wait, and the function's next wait for it gets it. Those
+    of earlier attempts are ignored, because a replay may have taken another path.
     """
     positions = row.event_positions or {}
     noted = {int(key[1:]): by for key, by in positions.items() if key.startswith(UNCLAIMED)}

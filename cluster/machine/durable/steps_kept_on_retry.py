@@ -126,7 +126,8 @@ def trim_for_retry(
 
 
 def begin(state: State, records: tuple[Record, ...]) -> None:
-    """Give these records to the job that was just submitted, unless that job existed before."""
+    """Start the step journal of the job that was just submitted with records copied from another
+    job. Do nothing if the submission found an existing job."""
     submitted, table = state.submitted, state.tables.functions
     if submitted is None or submitted.replayed:
         return

@@ -300,7 +300,8 @@ class EventColumns(Struct, array_like=True, gc=False):
 
 
 class PastEvents:
-    """Numbers all events. Below feature level 12 it also keeps them; later `Backlogs` does."""
+    """The table that issues the sequence numbers of all published events. Below feature level 12 it
+    also keeps the events for later waits; from that level on, `Backlogs` keeps them."""
 
     section = "past_events"
     record = EventColumns

@@ -46,8 +46,8 @@ def consecutive(ids: Sequence[int]) -> Iterator[Sequence[int]]:
 
 
 class Demand(NamedTuple):
-    """A job's claim on one limit. `running` jobs count against `subject` now, and the job counts as
-    `cost` starts."""
+    """One limit that applies to a job, with the data needed to check it. `running` jobs count
+    against `subject` now, and the job counts as `cost` starts under the rate limit."""
 
     limit: Limit
     subject: Subject

@@ -226,7 +226,8 @@ def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
 def for_many(
     some: DeadColumns, times: list[int], ids: list[int], payloads: list[bytes]
 ) -> DeadColumns:
-    """Expand columns to many jobs: entry i of `some` is repeated `times[i]` times."""
+    """Build the columns of many dead letters from a few representative ones. Entry i of `some`
+    stands for `times[i]` jobs, which differ only in id and payload."""
     jobs = columns_for_many(some.jobs, times, ids, payloads)
     ends = (some.finished_ms, some.error_types, some.error_messages, some.logs)
     return DeadColumns(some.specs, jobs, *(repeated(column, times) for column in ends))
@@ -495,8 +496,8 @@ def _id_chunks(state: State, wanted: JobFilter, before_id: int) -> Iterator[list
 
 
 def _next(state: State, before_id: int) -> list[int]:
-    """Return the next chunk of ids from the current table, which may have changed or been
-    replaced."""
+    """Return the next chunk of dead letter ids below `before_id`, newest first. The table is looked
+    up each time, because it may have changed or been replaced."""
     newest = state.tables.dead.irange(
         maximum=before_id or None, inclusive=(True, False), reverse=True
     )

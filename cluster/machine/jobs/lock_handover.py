@@ -95,8 +95,9 @@ def _release_all(
 
 
 def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> Steps[None]:
-    """Move queued jobs whose keys are now known into their separate wait queues, keeping their
-    positions. Adds their lock names to `changed`."""
+    """Move jobs that wait for locks into separate wait queues once their limit keys are known, so
+    that a job at its limit does not block others. The jobs keep their positions, and their lock
+    names are added to `changed`."""
     lock_queues = state.tables.lock_queues
     job_ids, state.lanes_changed = state.lanes_changed, ()
     for number, job_id in enumerate(job_ids, 1):

@@ -38,7 +38,7 @@ class Turn(Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def wants(self) -> Counter[str]:
-        """The number of places that the job needs of each lock."""
+        """How many places (semaphore permits) the job needs, by lock name."""
         return Counter(self.locks)
 
 
@@ -112,8 +112,9 @@ class LockQueues:
         return all(next(iter(self._lines[name][row.lane])) == row.job_id for name in row.wants)
 
     def wider_before(self, row: Turn) -> Iterator[Turn]:
-        """Yield the earlier jobs that need several places and head a sibling of this job's wait
-        queue."""
+        """Yield the earlier jobs that need several locks or permits and compete with this job for a
+        lock. Only jobs of the same queue, task and priority that are first in their wait queues
+        count."""
         for name in row.wants:
             for line in self._lines[name].values():
                 first = self.by_job[next(iter(line))]
@@ -138,6 +139,7 @@ class LockQueues:
 
 
 def _unsplit(lane: Lane) -> Lane:
-    """Return the lane without the suffix that split it: see `lock_handover`."""
+    """Return a wait queue's (queue, task, priority) without the task suffix that gives some jobs a
+    separate wait queue: see `lock_handover`."""
     queue, name, priority = lane
     return queue, name.partition(APART)[0], priority

@@ -36,8 +36,8 @@ LATE_NS = 100 * MS_NS  # or one interval; a start that is later than this is not
 
 
 class Owed(Struct, array_like=True, frozen=True, gc=False):
-    """A `Debt` in a snapshot. The debt is paid off at `free_ms` plus `rest_ns`. The last start was
-    at `started_ms`, under a rate with this interval and tolerance."""
+    """The state of one rate limiter (`Debt`) in a snapshot. Its debt is paid off at `free_ms` plus
+    `rest_ns`. The last start was at `started_ms`, under a rate with this interval and tolerance."""
 
     kind: Kind
     name: Name
@@ -79,7 +79,8 @@ class Debt(NamedTuple):
         return next_ns
 
     def after(self, before: Debt | None, rate: Rate, units: int, now_ns: int) -> Debt:
-        """Return this debt with its catch-up allowance updated after `units` starts."""
+        """Return this limiter state with the `units` new starts added to `recent`. If they came
+        late, set `early_ns` so that the next start can make up for the delay."""
         early_ns, recent = 0, (self.started_ms,) * min(units, rate.count)
         if before is not None:
             recent = (*before.recent, *recent)[-rate.count :]

@@ -58,7 +58,7 @@ class Subject(NamedTuple):
 
     @property
     def owner(self) -> str:
-        """The tenant in whose share a limit or a breaker of this subject counts."""
+        """The tenant whose storage quota a limit or a circuit breaker of this subject uses."""
         if self.kind == "tenant":
             return self.name
         is_task = self.kind == "task" or (self.kind == "breaker" and not self.value)
@@ -66,7 +66,8 @@ class Subject(NamedTuple):
 
     @property
     def is_awaited(self) -> bool:
-        """Always True, because a plain subject does not track waiting jobs as `KeyUsage` does."""
+        """Whether jobs may be waiting for this subject's limit. Always True, because only
+        `KeyUsage` tracks that."""
         return True
 
 

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
 
 def state_signal(job_id: int) -> int:
-    """Return the number in `Effects.others_ended` that signals a change of published state."""
+    """Return the negated job id, which in `Effects.others_ended` means that the job's function has
+    changed its published state."""
     return -job_id
 
 

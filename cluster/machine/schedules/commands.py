@@ -96,7 +96,8 @@ class PutPipelineSchedule(PutOpenSchedule, array_like=True, frozen=True, gc=Fals
 
 
 class NoteOmissions(Struct, array_like=True, frozen=True, gc=False, tag=252):
-    """Updates which options were given explicitly, when the resulting definition is unchanged."""
+    """Updates the record of which job options a schedule's request gave explicitly, and which
+    follow the task's declaration. It is used when the resulting definition is unchanged."""
 
     schedule_id: str
     expected_version: Count

@@ -160,11 +160,10 @@ def _row(state: State, command: PutSchedule, schedule_id: str) -> ScheduleRow:
 def _accounted_ms(
     state: State, command: PutSchedule, old: ScheduleRow | None, row: ScheduleRow
 ) -> int:
-    """Return `accounted_ms` for a new definition.
+    """Return the time up to which a newly stored schedule's occurrences count as handled.
 
     An unchanged plan continues where it was, so that occurrences it misses are recorded. A
-    different plan starts now, or just before its first occurrence if the leader's entry came
-    late.
+    different plan starts now, or just before its first occurrence if the leader's entry came late.
     """
     nominal_ms = command.next_nominal_ms or command.next_fire_ms
     if (

@@ -94,8 +94,9 @@ def _fire_refusal(state: State, row: ScheduleRow, command: FireSchedule) -> Reje
 def _newest_ms(
     state: State, row: ScheduleRow, command: FireSchedule, launches: list[int]
 ) -> int | None:
-    """Return the new `accounted_ms`, or None unless the occurrences are in order, after the old
-    `accounted_ms` and not in the future."""
+    """Return the time up to which the schedule's occurrences are handled after this command
+    (`accounted_ms`). Return None if its occurrences are out of order, already handled or in the
+    future."""
     if len(launches) == 1 and not (command.late or command.missed):
         newest_ms = launches[0]  # Fast path: thousands of schedules may be due at once.
         return newest_ms if row.accounted_ms < newest_ms <= state.now_ms else None

@@ -328,8 +328,9 @@ def backfill_has_room(state: State, row: ScheduleRow, backfill: Backfill) -> boo
 
 
 def _next_line(row: ScheduleRow, waiting: Waiting) -> tuple[Any, str]:
-    """Choose the queue to launch from, and the kind of launch. The order is nominal, except that an
-    occurrence that replaced other runs does not wait behind late ones."""
+    """Choose whether a schedule launches a buffered or a late occurrence next. Return that queue
+    and the kind of launch. The earlier nominal time wins, except that an occurrence that replaced
+    other runs does not wait behind late ones."""
     late, buffer = waiting.late, waiting.buffer
     if buffer and (not late or row.overlap in IMPATIENT or buffer[0] < late[0]):
         return buffer, "launched"
@@ -358,8 +359,8 @@ def _release_backfill(state: State, row: ScheduleRow, backfill: Backfill, effect
 def next_in_line(
     state: State, row: ScheduleRow, backfill: Backfill, held: Container[int]
 ) -> int | None:
-    """Return the position of the occurrence that a backfill may start now, or None. Each of the
-    `held` occurrences occupies one of the backfill's places while it waits."""
+    """Return the position of the occurrence that a backfill may start now, or None. The `held`
+    occurrences cannot start yet, but count against the backfill's `max_parallel`."""
     line, runs = backfill.buffer if backfill.per_minute else backfill.waiting, backfill.runs
     if not line or not backfill_has_room(state, row, backfill):
         return None
@@ -387,8 +388,9 @@ def _why_needless(state: State, offer: Offer, active: Container[int]) -> str:
 
 
 def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -> None:
-    """Offer a backfill's next occurrence. The next tick is measured from now, so that ticks missed
-    by a stalled cluster do not come in a burst."""
+    """Pass the next occurrence of a rate-limited backfill to the overlap policy, and set the timer
+    for the following one. The interval is measured from now, so that a stalled cluster causes no
+    burst."""
     backfill.timer, backfill.next_ms = None, 0
     nominal_ms = backfill.waiting.pop(0)
     offer = Offer(row, "backfilled", nominal_ms, backfill.buffer, backfill=backfill)
@@ -408,8 +410,8 @@ def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -
 
 
 def ticks_due(state: State, due_ms: int, schedule_ids: Sequence[str], effects: Effects) -> None:
-    """Tick the due backfills. A schedule with two due backfills is listed twice. This is a timer
-    handler."""
+    """Advance each rate-limited backfill that is due by one occurrence. A schedule with two due
+    backfills is listed twice. This is a timer handler."""
     for schedule_id in dict.fromkeys(schedule_ids):
         row = state.tables.schedules.get(schedule_id)
         if row is None or row.waiting is None:

@@ -88,7 +88,8 @@ class ScheduleWorkflowTable(Rows[str, ScheduleWorkflow]):
 
 
 def store(state: State, command: PutSchedule, schedule_id: str) -> None:
-    """Store the command's callbacks and needs for the schedule, or delete them if it has none."""
+    """Store the callbacks, locks, keys and notes that a schedule gives to its runs, or delete them
+    if the command has none."""
     table = state.tables.schedule_links
     if isinstance(command, PutLinkedSchedule):
         links = command.on_success, command.on_failure, command.needs
@@ -98,7 +99,8 @@ def store(state: State, command: PutSchedule, schedule_id: str) -> None:
 
 
 def follow(state: State, schedule_id: str, job_id: int) -> None:
-    """Attach a schedule's callbacks and needs to a new run, before the run can be assigned."""
+    """Attach a schedule's callbacks, locks, keys and notes to a new run, before it can be
+    assigned."""
     row = state.tables.schedule_links.find(schedule_id)
     if row.needs is not None and row.needs.keys is not None:
         state.tables.job_keys.put(job_id, row.needs.keys)

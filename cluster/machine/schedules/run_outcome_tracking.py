@@ -78,8 +78,8 @@ def run_ended(state: State, schedule_id: str, run_id: int, outcome: int, nominal
 
 
 def _index(state: State, schedule_id: str, run_id: int, outcome: int, nominal_ms: int) -> None:
-    """Update an occurrence's record. An earlier run that is retried takes the record back, unless
-    the later run is still active."""
+    """Store a run's state in the run index, which has one record per occurrence. If an earlier run
+    of the occurrence is retried, it replaces the later run there, unless that is still active."""
     record = state.tables.run_index.find(schedule_id, nominal_ms)
     active = state.tables.runs.get(schedule_id, ())
     if record is not None and (record.run_id == run_id or record.run_id not in active):

@@ -46,7 +46,8 @@ def queues_of(tables: Tables, job_ids: Iterable[int]) -> Iterator[str]:
 
 
 def find_crossings(state: State, tenants: Iterable[str]) -> Steps[list[str]]:
-    """Describe up to FOUND_MAX things that span the cut. The state does not change."""
+    """Describe up to FOUND_MAX workers, jobs and other resources that link these tenants to the
+    rest of the cell, and so prevent a split. The state does not change."""
     moved, found, checked = frozenset(tenants), list[str](), 0
     tables = state.tables
     kinds = (
@@ -160,7 +161,8 @@ def _triggers(tables: Tables) -> Iterator[Link]:
 
 
 def _target(tenant: str, job: bytes) -> list[str]:
-    """Return the queue that an operator's rule or webhook names, unless the job is encrypted."""
+    """Return the queue in which an event rule or webhook without a tenant starts its job. The list
+    is empty for a tenant's rule or webhook, and if the job is encrypted."""
     try:
         queue = "" if tenant else msgspec.json.decode(job, type=_Target).queue
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -1,6 +1,7 @@
 """The reducers of the commands that split a cell, and the first state of the new cell.
 
-`crossings` and `removal` are imported on first use, because most clusters are never split.
+`cross_tenant_references` and `tenant_removal` are imported on first use, because most clusters are
+never split.
 """
 
 from __future__ import annotations
@@ -74,8 +75,9 @@ def end_split(state: State, command: EndSplit, effects: Effects) -> Result:
 
 @reduces(SplitOff)
 def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result]:
-    """Hand the tenants over. A member of the new cell keeps all data: it applies no later entry,
-    and `found_cell` removes the other side."""
+    """Move the tenants to the new cell, and delete their data on the members that stay. A member of
+    the new cell keeps all data and applies no later entry; `found_cell` then deletes the other
+    tenants."""
     from cluster.machine.splitting.cross_tenant_references import find_crossings
     from cluster.machine.splitting.tenant_removal import remove_tenants
 
@@ -107,8 +109,9 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
 
 @reduces(DropMoved)
 def drop_moved(state: State, command: DropMoved, effects: Effects) -> Steps[Result]:
-    """Remove what a restore has brought back. If a job of another tenant depended on a moved job at
-    the time of the backup, it stays and waits until somebody cancels it."""
+    """Delete the data of tenants that live in other cells, which a restore has brought back. A job
+    of another tenant that depended on a moved job at the time of the backup stays, and waits until
+    somebody cancels it."""
     from cluster.machine.splitting.tenant_removal import remove_tenants
 
     own, table = cells.own_cell(state), splits(state)
@@ -122,9 +125,9 @@ def drop_moved(state: State, command: DropMoved, effects: Effects) -> Steps[Resu
 
 
 def _restart_derived_state(state: State, effects: Effects) -> None:
-    """Refuse the batches in flight, as after a correction of time. Every node then rebuilds its
-    projections, and the leader restarts its duties. That replaces the effects of this batch's
-    timers, which may name jobs that are removed."""
+    """Make every node rebuild its projections and the leader restart its duties, because tenants
+    are removed. As after a correction of time, batches in flight are refused. The rebuild replaces
+    the effects of this batch's timers, which may name removed jobs."""
     state.setbacks += 1
     state.is_splitting = effects.cells_changed = True
     for hints in (effects.jobs_ready, effects.jobs_overdue, effects.schedules_due):

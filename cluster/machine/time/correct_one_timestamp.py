@@ -24,9 +24,9 @@ def is_named(at_ms: int) -> bool:
 
 
 def unnamed(at_ms: int) -> int:
-    """Move the end of a duration off a whole second, so that `is_named` does not take it for an
-    absolute time. A job that waits for other jobs then gets the full duration when its turn
-    comes."""
+    """Add a millisecond to a computed timestamp that falls on a whole second, so that `is_named`
+    does not take it for an absolute time that a user chose. A job that waits for other jobs then
+    gets its full timeout when its turn comes."""
     return at_ms + 1 if at_ms and is_named(at_ms) else at_ms
 
 

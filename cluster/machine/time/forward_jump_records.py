@@ -32,8 +32,8 @@ def jump_spanning(leaps: Sequence[Leap], now_ms: int) -> Leap | None:
 
 
 def until(leaps: Sequence[Leap], now_ms: int) -> tuple[tuple[Leap, ...], int]:
-    """Return the jumps that end by `now_ms`, and when the clock went wrong if `now_ms` is the true
-    time. That is the start of the jump over `now_ms`, or else `now_ms` itself."""
+    """Prepare setting time back to `now_ms`. Return the forward jumps that end by then, and the
+    time at which the clock went wrong: the start of the jump over `now_ms`, or else `now_ms`."""
     kept = tuple(leap for leap in leaps if leap[1] <= now_ms)
     over = jump_spanning(leaps, now_ms)
     return kept, over[0] if over is not None else now_ms

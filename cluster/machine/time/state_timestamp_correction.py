@@ -281,8 +281,8 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
 
 
 def _anchored(plan: Plan, shift: Shift) -> Plan:
-    """Return the plan with its implicit anchors moved back. An interval without an explicit anchor
-    starts when it was defined and has no earlier occurrences."""
+    """Return a schedule's plan with the implicit start times (anchors) of its intervals moved back
+    with the clock. Such an interval starts when it was defined and has no earlier occurrences."""
 
     def moved(triggers: tuple[Trigger, ...]) -> tuple[Trigger, ...]:
         return tuple(

@@ -135,7 +135,8 @@ def queues_in(data: bytes) -> set[str]:
 
 
 def letters_of(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJob]:
-    """Wrap live jobs as dead letters. `error_type` is SKIPPED, or "" for a cancellation."""
+    """Wrap live jobs as dead letters, the format in which a before-image stores jobs. `error_type`
+    is SKIPPED, or "" for a cancellation."""
     return [DeadJob(job, now_ms, error_type, "") for job in jobs]
 
 

@@ -131,7 +131,8 @@ def _restore_jobs(
 
 
 def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> None:
-    """Report the undone ends of restored jobs in the effects, using fresh copies of their rows."""
+    """Add an effect for each restored job that retracts its cancellation or skip. The effects use
+    fresh copies of the jobs' rows."""
     for letter in page.before_image().jobs() if page.kind == "cancelled" else ():
         job = letter.job
         if codes[job.id]:

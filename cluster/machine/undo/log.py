@@ -134,11 +134,12 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
         return decode_before_image(self.data)
 
     def named(self) -> list[int]:
-        """Return the job ids of a "followed" or "left" page."""
+        """Return the job ids of a page that only lists jobs: follow-up jobs (kind "followed") or
+        jobs that cannot be restored (kind "left")."""
         return [int.from_bytes(self.data[at : at + 8], "big") for at in range(0, 8 * self.jobs, 8)]
 
     def codes(self) -> dict[int, int]:
-        """Return the rejection code of each job of a "left" page."""
+        """Return the rejection code of each job in a page of unrestorable jobs (kind "left")."""
         return dict(zip(self.named(), self.data[8 * self.jobs :], strict=True))
 
 
@@ -236,8 +237,9 @@ class UndoLog:
                 self.write(kind, before_image, ran)
 
     def _drop_if_too_large(self, state: State, before_image: BeforeImage) -> bool:
-        """Counts these jobs as lost if their steps alone cannot fit. Encoding them first would read
-        gigabytes from disk when thousands of functions are cancelled."""
+        """Return whether a before-image must be dropped because its step journals alone cannot fit
+        into the undo log, and count its jobs as lost if so. Encoding it first would read gigabytes
+        from disk when thousands of functions are cancelled."""
         entry = self.entries.get(self.writes_to)
         if state.level < ISOLATION or not before_image.functions:
             return False
@@ -319,8 +321,8 @@ class UndoLog:
         return self._undone_by.get(function, range(0))
 
     def write_for_stopped(self, job_id: int) -> None:
-        """Reopen the entry that cancelled this job, to record what the end of its attempt
-        causes."""
+        """Direct further writes to the undo entry that cancelled this running job, so that the
+        follow-up jobs created when its attempt stops are recorded there."""
         self.writes_to = self._ran.get(job_id, 0)
 
     def close(self) -> None:

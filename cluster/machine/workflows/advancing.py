@@ -112,7 +112,8 @@ def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Ste
 
 
 def leave_queue(state: State, flow: Workflow) -> None:
-    """End a rerun's wait for its turn, if it waits. Its timeout starts now."""
+    """Take a workflow rerun out of its schedule's queue of reruns, if it is queued, and start its
+    timeout."""
     if flow.is_queued:
         flow.is_queued = False
         start_clock(state, flow)
@@ -501,7 +502,8 @@ def reopen(state: State, flow: Workflow) -> None:
 
 @on_purge(WORKFLOWS)
 def dead_letter_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
-    """Keep the payload of a purged item, which a retry of the workflow needs."""
+    """Update a workflow when one of its dead letters is purged. The payload of a map step's item is
+    kept, because a retry of the workflow needs it."""
     flow = state.tables.workflows.by_id[watcher.id]
     if watcher.place < 0:
         flow.steps[~watcher.place].undo_bad.pop(job_id, None)
@@ -573,12 +575,14 @@ def _constant_parts(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes
 
 
 def _text(flow: Workflow, plan: StepPlan) -> bytes:
-    """Return the JSON text that contains the list of items."""
+    """Return the JSON text that contains a map step's items: its literal list, or the outcome of
+    the step that it maps over."""
     return plan.items if plan.each is None else flow.steps[plan.each].outcome
 
 
 def _cuts(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Steps[list[int]]:
-    """Return the offsets of the list's start and of the end of each chunk of READ_AT_ONCE items."""
+    """Return the byte offsets that divide a map step's JSON list into chunks of READ_AT_ONCE items:
+    the start of the list, and the end of each chunk."""
     text = _text(flow, plan)
     at = text.index(b"[", 0 if plan.each is None else text.index(OUTPUT)) + 1
     cuts = [at]

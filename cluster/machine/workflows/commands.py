@@ -17,7 +17,8 @@ ITEM = -1  # in `StepPlan.inputs`: the current item of a map step
 
 
 def outcome_of(step: int) -> int:
-    """Return the input code for a step's whole outcome. The plain step index means its output."""
+    """Return the negative number in `StepPlan.inputs` that refers to a step's whole outcome, such
+    as its status and error. The plain step index refers only to its output."""
     return -2 - step
 
 

@@ -42,7 +42,8 @@ def results_tag(flow: Workflow, plan: StepPlan) -> str:
 
 
 def leave_run(state: State, runs: dict[int, tuple[int, int]], job_id: int) -> None:
-    """Count a job out of its id range, and stop watching the range when all its jobs have ended."""
+    """Count the end of a job in `runs`, a map step's id ranges of jobs that were created together.
+    Stop watching the range when all its jobs have ended."""
     first = state.tables.watched.run_of(job_id)
     count, left = runs.pop(first)
     if left > 1:
@@ -73,7 +74,8 @@ def create_undo(
 
 
 def undo_items(state: State, flow: Workflow, place: int, effects: Effects) -> None:
-    """Create the next jobs that undo items, if any are left."""
+    """Create the next batch of compensation jobs for a map step's completed items, if any are
+    left."""
     step = flow.steps[place]
     done = step.done[: -UNDONE_AT_ONCE - 1 : -1]
     if not done:

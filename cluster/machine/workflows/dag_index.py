@@ -53,8 +53,8 @@ def graph_of(plans: Sequence[StepPlan]) -> Graph:
 
 
 def _entries(plans: Sequence[StepPlan], owners: Sequence[int]) -> dict[int, tuple[int, ...]]:
-    """Compute `Graph.entries`. All first steps of a nested workflow have the same dependencies, so
-    one of them represents the rest."""
+    """Map each nested step to the first step of every nested workflow that encloses it. All first
+    steps of a nested workflow have the same dependencies, so one of them represents the rest."""
     first: dict[int, int] = {}  # by the step that stands for the workflow
     found: dict[int, tuple[int, ...]] = {}
     around: dict[int, tuple[int, ...]] = {}  # enclosing workflows, the outermost first

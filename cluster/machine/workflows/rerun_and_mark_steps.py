@@ -211,7 +211,8 @@ def _reopen(state: State, flow: Workflow, max_parallel: int) -> None:
 
 
 def _clear(state: State, flow: Workflow, places: list[int], effects: Effects) -> Steps[None]:
-    """Reset steps to waiting. The last goes first, so that no map step copies items in vain."""
+    """Cancel the jobs of these steps and reset the steps to waiting. The last step goes first, so
+    that no map step copies its items out of an earlier step's output just before its own reset."""
     for place in reversed(places):
         yield from _stop(state, flow, place, "its step runs again", effects)
         reset_step(state, flow, place)
@@ -240,8 +241,8 @@ def _stop(state: State, flow: Workflow, place: int, reason: str, effects: Effect
 
 
 def _mark(state: State, flow: Workflow, place: int, command: MarkStep) -> None:
-    """End a stopped step as the command says. A map step keeps its counts, and the outcomes that
-    the undo of its completed items needs."""
+    """Mark a step as completed or skipped, after its jobs were cancelled. A map step keeps its
+    counts, and the outcomes that the undo of its completed items needs."""
     plan, old = flow.plans[place], flow.steps[place]
     step = flow.steps[place] = Step(
         started_ms=old.started_ms or max(state.now_ms, 1), total=old.total, completed=old.completed,

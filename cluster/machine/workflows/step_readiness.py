@@ -50,8 +50,8 @@ class StepError(Exception):
 
 
 def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
-    """Return the verdict for a waiting step, with the first cause if the step is skipped. Raises
-    StepError if a condition cannot be evaluated."""
+    """Decide from its dependencies whether a waiting step starts, keeps waiting or is skipped. Also
+    return the first cause of a skip. Raises StepError if a condition cannot be evaluated."""
     needed = plan.join or len(plan.after)
     fulfilled, waiting, cause = 0, 0, ""
     for edge in plan.after:
@@ -77,8 +77,9 @@ def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
 
 
 def judge_with_nesting(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
-    """Return the verdict for a waiting step from level HOLDS on. In addition to `step_verdict`, a
-    nested workflow is skipped as a whole, and a map step waits for its list."""
+    """Decide whether a waiting step starts, keeps waiting or is skipped, from feature level HOLDS
+    on. In addition to `step_verdict`, a nested workflow is skipped as a whole, and a map step waits
+    for its list."""
     for entry in graph.entries.get(place, ()):
         first = flow.steps[entry]
         # A wait that started and then lost a race is skipped, too, but its workflow goes on.

@@ -174,8 +174,9 @@ class _RetainedRuns:
         self.sizes.add(row.schedule_id, -size)
 
     def first_to_forget(self, *, by_count: bool) -> int:
-        """Return the oldest workflow without a schedule if those take more than half of the room,
-        and otherwise the oldest run of the schedule that takes the most."""
+        """Return the id of the finished workflow to evict next. It is the oldest one without a
+        schedule if those use more than half of the space, and otherwise the oldest run of the
+        schedule that uses the most."""
         usage, group = self.counts if by_count else self.sizes, ""
         if 2 * usage.by_owner.get("", 0) <= usage.total:
             _, group = max((used, name) for name, used in usage.by_owner.items() if name)

@@ -124,8 +124,9 @@ def _is_unneeded(flow: Workflow, graph: Graph, place: int, needed: set[int]) -> 
 
 
 def _waiting_behind(flow: Workflow, graph: Graph, place: int) -> list[int] | None:
-    """Return the steps that decide whether this one is needed. The result is None if it is needed
-    in any case, because a job waits for it or because it is a last step of the whole workflow."""
+    """Return the waiting dependents of a step, which decide whether the step is still needed.
+    Return None if it is needed in any case, because a job waits for it or because it is a last step
+    of the whole workflow."""
     owner = graph.owners[place]
     followers = [later for later in graph.followers[place] if later != owner]
     if not followers and owner == NOBODY:

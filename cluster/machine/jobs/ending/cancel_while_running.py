@@ -51,8 +51,8 @@ def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> Non
 
 
 def _workflow_of(tables: Tables, job_id: int) -> int:
-    """Return the id of the job's workflow if that is cancelled, or 0. It is notified
-    immediately."""
+    """Return the id of the job's workflow if the workflow is cancelled, or else 0. Such a workflow
+    learns of the job's end at once, before the attempt has stopped."""
     for watcher in tables.watched.of(job_id) if tables.watched else ():
         if watcher.kind == WORKFLOWS:
             flow = tables.workflows.by_id[watcher.id]

@@ -58,8 +58,8 @@ def as_data(level: int, text: bytes) -> bytes:
 
 
 def encode_outcome(outcome: JobEnd) -> bytes:
-    """Encode an outcome into a tight copy. It may be kept for long, and the encoder
-    overallocates."""
+    """Encode a job's outcome as JSON. The bytes are copied, because the encoder overallocates and
+    the outcome may be kept for long."""
     return bytes(memoryview(_encode(outcome)))
 
 

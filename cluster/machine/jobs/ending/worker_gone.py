@@ -66,8 +66,8 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
 
 
 def was_lost_before(job: Job) -> bool:
-    """Return whether the previous relevant attempt also lost its worker, with no other likely
-    cause."""
+    """Return whether the job has already lost a worker in its latest attempts, with no other likely
+    cause than the job itself. `_losses` says which attempts count."""
     return next(_losses(job, is_own=True), None) is not None
 
 
@@ -80,8 +80,8 @@ def is_suspect(job: Job) -> bool:
 
 
 def lasted_ms(job: Job) -> int:
-    """Return the longest of the job's recent lost attempts, measured until the loss was
-    detected."""
+    """Return the longest duration among the job's recent attempts that lost their worker, measured
+    until the loss was detected."""
     return max((loss.ended_ms - loss.started_ms for loss in _losses(job)), default=0)
 
 
@@ -91,8 +91,8 @@ def lost_workers(job: Job) -> set[int]:
 
 
 def could_explain(job: Job, at_ms: int) -> bool:
-    """Return whether a running job could have crashed its worker at this time. A suspect that has
-    outlasted all its lost attempts is cleared."""
+    """Return whether a running job could have crashed its worker at this time. A job that has lost
+    two workers in a row is ruled out once it has run longer than all those attempts."""
     return not is_suspect(job) or at_ms - job.started_ms < lasted_ms(job)
 
 

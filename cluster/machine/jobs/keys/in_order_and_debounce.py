@@ -57,7 +57,8 @@ def submit_following(
 def take_place(
     state: State, group: JobGroup, key: str, payload: bytes, old_id: int, effects: Effects
 ) -> int:
-    """Create a job that replaces `old_id` and waits for the same predecessor."""
+    """Create a job that replaces the waiting job `old_id` in the order of their unique key, so that
+    it waits for the same predecessor. Return the new id."""
     row = state.tables.dependents.get(old_id)
     job_id = _create(state, group, key, payload, row.open[0], row.is_strict, effects)
     job = state.mutable_job(job_id)

@@ -109,8 +109,9 @@ class KeyedJob(Struct, array_like=True, frozen=True, gc=False):
 
 
 class KeyUsage(Struct, gc=False, eq=False):
-    """The counters of one key value. `running` jobs have it, `jobs` have it as their only key, and
-    `sets` key sets contain it.
+    """The counters of one value of a limit key, such as `customer=42`. `running` counts the running
+    jobs with this value, `jobs` the jobs that have it as their only key, and `sets` the key sets
+    that contain it.
 
     Three fields are local to the leader and not replicated: `going` counts uncommitted assignments,
     `extra` is their cost beyond one start each, and `is_awaited` says whether jobs wait for this
@@ -354,7 +355,8 @@ class JobKeys:
             place.running += 1
 
     def end(self, job_id: int, worker_id: int) -> None:
-        """Uncount an ended attempt under its keys, and free its worker resources."""
+        """Lower the running counts of a job's keys when its attempt ends, and free its worker
+        resources."""
         row = self.jobs.get(job_id)
         if row is None:
             return
@@ -365,7 +367,8 @@ class JobKeys:
         self.freed += row.places
 
     def complete(self, jobs: Iterable[Job]) -> None:
-        """Apply `end` and `drop` to completed jobs. Both are inlined for speed."""
+        """Lower the running counts of completed jobs and remove their keys. This does what `end`
+        and `drop` do, inlined for speed."""
         take, freed, forget = self.jobs.pop, self.freed, self._forget
         for job in jobs:
             row = take(job.id, None)

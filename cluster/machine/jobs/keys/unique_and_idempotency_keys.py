@@ -126,8 +126,9 @@ def expire_unique(state: State, key: str, record: UniqueRecord, expires_ms: int)
 
 
 def forget_keys(state: State, bucket_ms: int) -> list[str]:
-    """Delete the bucket's expired idempotency and unique keys, except renewed ones. Returns the
-    bucket's keys that belong to other tables, sorted so that all replicas agree."""
+    """Delete the idempotency and unique keys whose shared expiry timer is due at `bucket_ms`,
+    except renewed ones. Return the timer's keys that belong to other tables, sorted so that all
+    replicas agree."""
     others: set[str] = set()
     for prefixed in state.timers.take_keys(bucket_ms):
         prefix, key = prefixed[:2], prefixed[2:]
@@ -152,8 +153,8 @@ def forget_keys(state: State, bucket_ms: int) -> list[str]:
 
 
 def next_before(state: State, key: str, job_id: int, before: int, *, is_strict: bool) -> int:
-    """Return the job that `job_id` must now wait for, searching back from `before`, or 0 if
-    none."""
+    """Return the predecessor that `job_id` must now wait for among the jobs that run in order under
+    a unique key, or 0. The search goes back from `before` and skips jobs that have ended."""
     tables = state.tables
     stopping, dead = tables.stopping, tables.dead
     while before and not (

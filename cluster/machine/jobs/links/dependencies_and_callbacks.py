@@ -202,8 +202,8 @@ def _advance_successor(state: State, row: Dependents, ended: int, effects: Effec
 
 
 def _waiting(state: State, row: Dependents) -> Iterator[Job]:
-    """Yield the jobs of this row that still wait, and release their timers. Others may have been
-    cancelled or replayed."""
+    """Yield the jobs of a dependency row that still wait for their dependencies, and release their
+    timers. The row's other jobs may have been cancelled or replayed."""
     live = state.tables.jobs
     ids = [job_id for job_id in range(row.first, row.first + row.count) if job_id in live]
     for job in state.own_all(ids):

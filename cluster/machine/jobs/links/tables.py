@@ -41,7 +41,7 @@ class DependentTable(Rows[int, Dependents]):
         self._watched = watched
 
     def of(self, job_id: int) -> Dependents | None:
-        """Return the row that covers this job, or None."""
+        """Return the dependency row whose id range contains this job, or None."""
         at = self._sorted.bisect_right(job_id)
         row: Dependents | None = self._sorted.peekitem(at - 1)[1] if at else None
         return row if row is not None and job_id < row.first + row.count else None

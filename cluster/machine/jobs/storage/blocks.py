@@ -59,7 +59,7 @@ class Block(Struct, gc=False):
 
     @property
     def end(self) -> int:
-        """The id after the last."""
+        """The exclusive upper bound of the block's job ids."""
         return self.id + len(self.ends) - 1
 
     def holds(self, job_id: int) -> bool:
@@ -163,7 +163,8 @@ class Block(Struct, gc=False):
         )
 
     def leave_together(self, ids: range) -> Slice:
-        """Remove plain jobs that are about to end, and return them as a slice instead of rows."""
+        """Remove jobs that are about to end from the block, and return them as a slice instead of
+        rows. The jobs must pass `is_plain`."""
         at = ids.start - self.id
         ends = self.ends[at : at + len(ids) + 1]
         some = Slice(self.peek(ids.start), self.payloads[ends[0] : ends[-1]], ends, ends[0], 0, 0)
@@ -213,7 +214,8 @@ class Block(Struct, gc=False):
         return Slice(like, payloads, ends, ends[0], count, count, materialised)
 
     def _leaving(self, ids: Sequence[int]) -> list[Job] | None:
-        """Take the rows of these jobs if any was materialised. Otherwise return None."""
+        """Return rows for jobs that leave the block, reusing and releasing those that `materialise`
+        has cached. Return None if none of the jobs has a cached row."""
         materialised = self.materialised
         if not materialised or materialised.keys().isdisjoint(ids):
             return None

@@ -222,8 +222,9 @@ class Listing:
                     yield from reversed([*takewhile(top.__gt__, block.ids())])
 
     def in_steps(self, top: int, limit: int) -> Generator[None, None, list[int]]:
-        """Return the first `limit` ids of `below`, yielding between chunks. Jobs may move from
-        blocks to `unordered` during a yield, so blocks are scanned first."""
+        """Return the highest `limit` matching job ids below `top`, yielding to the event loop
+        between chunks. Jobs may move from blocks to `unordered` during a yield, so blocks are
+        scanned first."""
         are_all_in_blocks = self._remaining_in_rows <= 0
         found, least = list(islice(self._in_blocks(top), limit)), 0
         if are_all_in_blocks:

@@ -108,7 +108,7 @@ DUE_HANDLERS = {BLOCK_DUE: _blocks_due, DUE: _rows_due}  # by kind of timer
 
 
 def rearm(state: State) -> None:
-    """After a correction of time, add the timers of the jobs that `all_rows` leaves out."""
+    """Recreate the timers of the jobs in blocks after replicated time was set back."""
     for block in state.tables.jobs.blocks.values():
         block.timer, extra = None, block.extra
         if block.state == lifecycle.SCHEDULED:

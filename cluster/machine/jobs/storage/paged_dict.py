@@ -122,11 +122,11 @@ class Pages(Mapping[int, Job]):
 
 
 class UnorderedJobs(Pages):
-    """The unordered part of the job table, which also holds slices. Each job of a slice maps to the
-    `Slice` until one of them is looked up, which creates rows for all of them.
+    """The part of the job table for jobs that left a block or were replayed, in no id order.
 
-    A slice is *closed* while no job of it was looked up and its jobs end in id order. The jobs of a
-    closed slice have no entries in the pages at all.
+    It also holds slices. Each job of a slice maps to the `Slice` until one of them is looked up,
+    which creates rows for all of them. A slice is *closed* while no job of it was looked up and its
+    jobs end in id order. The jobs of a closed slice have no entries in the pages at all.
     """
 
     __slots__ = ("_firsts", "closed", "in_slices")
@@ -147,7 +147,8 @@ class UnorderedJobs(Pages):
         return self.by_number.get(job_id >> PAGE_BITS, NO_PAGE)
 
     def has_any(self, ids: range) -> bool:
-        """Return whether any of these jobs is here, without opening closed slices."""
+        """Return whether any of these jobs is in this table, without adding page entries for the
+        jobs of slices."""
         return super().has_any(ids) or any(
             first < ids.stop and first + some.left > ids.start
             for first, some in self._firsts.items()
@@ -172,14 +173,15 @@ class UnorderedJobs(Pages):
         return super().values()
 
     def put_slice(self, some: Slice) -> None:
-        """Add a closed slice of jobs that have just started."""
+        """Add a slice of jobs that have just started. It is *closed*: its jobs get no individual
+        entries in the pages yet."""
         self.closed[some.like.id] = self._firsts[some.like.id] = some
         self._count += some.left
         self.in_slices += some.left
 
     def places_of(self, ids: Sequence[int]) -> Iterator[Any]:
-        """Yield each job's row or slice, or None if the job is absent or in a closed slice. Only
-        the page of the first id is searched."""
+        """Yield each job's row or slice, or None if the job has no entry in the pages, as in a
+        closed slice. Only the page of the first id is searched."""
         return map(self.pages.get(ids[0] >> PAGE_BITS, NO_PAGE).get, ids)
 
     def slices_of(self, ids: list[int]) -> list[tuple[Slice, int]] | None:
@@ -205,8 +207,8 @@ class UnorderedJobs(Pages):
         return found if all_closed or len({*ids}) == len(ids) else None
 
     def _slices_of_open(self, ids: list[int]) -> list[tuple[Slice, int]] | None:
-        """Open all closed slices and retry `slices_of`, after a job was not next in a closed
-        slice."""
+        """Give every job of a slice its own entry in the pages, and retry `slices_of`. This is the
+        fallback for jobs that end out of id order. Return None if all jobs had entries already."""
         if not self.closed:
             return None
         self._open()

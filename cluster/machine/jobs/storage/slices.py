@@ -48,7 +48,7 @@ class Slice(Struct, gc=False):
 
     @property
     def ids_after(self) -> range:
-        """The ids without the leading jobs that ended while the slice was closed."""
+        """The slice's job ids, without the first `ended_first` jobs, which have already ended."""
         return self.ids[self.ended_first :]
 
     def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
@@ -90,14 +90,16 @@ class Slice(Struct, gc=False):
         )
 
     def rows_left(self, ids: Sequence[int]) -> list[Job]:
-        """Return the permanent rows for these running jobs, reusing materialised ones."""
+        """Return the rows that these running jobs keep once the slice is split into rows. Rows that
+        the leader has already built are reused."""
         if self.materialised is None:
             return self.rows(ids, RUNNING)
         first = self.like.id
         return [self.materialised[job_id - first] for job_id in ids]
 
     def ended(self) -> Slice:
-        """Return a copy that stays valid for effects after jobs leave this slice."""
+        """Return a copy of the slice for the effects that report its jobs' start or end. The copy
+        keeps all payloads, even if this slice is compacted later."""
         return Slice(self.like, self.payloads, self.ends, self.skipped, 0, 0)
 
     def pack(self, ids: Sequence[int]) -> None:
@@ -124,8 +126,8 @@ def are_neighbours(ids: Sequence[int]) -> bool:
 
 
 def is_edge(ids: Sequence[int], of: Sequence[int]) -> bool:
-    """Return whether `ids` is the first or last run of the large assignment `of`: see
-    EDGES_FACTOR."""
+    """Return whether the consecutive `ids` begin or end a large assignment `of`. Such jobs become a
+    slice even if they are few: see EDGES_FACTOR."""
     return len(of) >= EDGES_FACTOR * SLICE_JOBS_MIN and (ids[0] == of[0] or ids[-1] == of[-1])
 
 

@@ -44,7 +44,8 @@ IS_NATIVE = struct.pack("=I", 1) == struct.pack("<I", 1) and array("I").itemsize
 
 
 def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, Iterable[object]]:
-    """Return the records of both sections. `specs` maps the `id()` of a spec to its position."""
+    """Return the snapshot records of the live jobs, for the sections `blocks` and `jobs`. `specs`
+    maps the `id()` of a spec to its position."""
     return {
         "blocks": (
             [block_entry(block, specs[id(block.spec_row)]) for block in some]

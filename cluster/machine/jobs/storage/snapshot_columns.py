@@ -21,7 +21,8 @@ Column = int | list[int]
 
 
 class ShortExtraRow(Struct, array_like=True, gc=False):
-    """An `ExtraRow` without a logical time. Pages of the undo log keep their size with it."""
+    """The stored form of a job's rarely used fields (`JobExtra`) if it has no logical time. It is
+    shorter than `ExtraRow`, so that the pages of the undo log do not grow for such jobs."""
 
     unique_key: str
     unique_ttl_ms: int
@@ -97,8 +98,8 @@ def job_columns(jobs: Sequence[Job], specs: list[int], apart: bool = False) -> J
 def columns_for_many(
     some: JobColumns, times: list[int], ids: list[int], payloads: list[bytes]
 ) -> JobColumns:
-    """Expand columns to many jobs without extras: entry i of `some` is repeated `times[i]`
-    times."""
+    """Build the columns of many jobs without extras from a few representative ones. Entry i of
+    `some` stands for `times[i]` jobs, which differ only in id and payload."""
     shared = {
         name: repeated(column, times)
         for name, column in asdict(some).items()

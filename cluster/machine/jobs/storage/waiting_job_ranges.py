@@ -28,8 +28,8 @@ MANY = EDGES_FACTOR * SLICE_JOBS_MIN  # In an assignment of this size, short run
 
 
 class Span:
-    """The untaken jobs of a block with ids from `id` up to `end`. `live` counts them, and may
-    include jobs that are gone."""
+    """A ready queue's entry for the jobs of a block with ids in [`id`, `end`) that the dispatcher
+    has not taken yet. `live` counts them, and may include jobs that have left the block."""
 
     __slots__ = ("block", "end", "id", "live")
     attempt = 0
@@ -60,19 +60,22 @@ class Span:
         return self.block.ids_between(self.id, self.end)
 
     def count(self, end: int = 0) -> int:
-        """Return exactly how many of the jobs are still there, or how many of those below `end`."""
+        """Return the exact number of the span's jobs that are still in the block, optionally only
+        those with ids below `end`."""
         block, end = self.block, end or self.end
         covers_block = self.id == block.id and end == block.end
         return block.live if covers_block else block.count(self.id, end)
 
     def next_ids(self, head: HeadKey, bound: HeadKey | None, count: int) -> range:
-        """Return up to `count` consecutive ids from the head on that sort before `bound`."""
+        """Return up to `count` consecutive job ids that start at `head` and come before `bound` in
+        dispatch order. Both are sort keys: (priority, due time, id)."""
         priority, _, first = head
         end = min(first + count, self.end_before(priority, bound), self.end)
         return range(first, self.block.next_removed(first, end))
 
     def end_before(self, priority: float, bound: HeadKey | None) -> int:
-        """Return the exclusive upper bound of the ids that sort before `bound`."""
+        """Return the exclusive upper bound of the span's job ids that come before `bound` in
+        dispatch order. `bound` is a sort key: (priority, due time, id)."""
         if bound is None or (priority, self.run_at_ms) < bound[:2]:
             return self.end
         return bound[2] if (priority, self.run_at_ms) == bound[:2] else 0
@@ -109,7 +112,7 @@ QueueEntry = Job | Span
 
 
 def queued(entry: JobEntry | QueueEntry) -> QueueEntry:
-    """Return the entry in the form that a queue holds."""
+    """Convert a block to a `Span` for a ready queue. Return any other entry unchanged."""
     return Span(entry) if isinstance(entry, Block) else entry
 
 
@@ -183,7 +186,7 @@ def take_front(
 
 
 def all_spans(state: State) -> Iterator[QueueEntry]:
-    """Iterate over the live jobs that `JobTable.all_rows` leaves out."""
+    """Yield a `Span` for each block, which together cover the waiting jobs that have no row."""
     return map(Span, state.tables.jobs.blocks.values())
 
 
@@ -195,8 +198,9 @@ class Run(NamedTuple):
 
 
 class TakenJobs(Sequence[Job]):
-    """A lazy sequence of taken jobs. Iterating before the assignment materialises their rows, which
-    the jobs then keep. After the assignment, use `rows`."""
+    """Jobs that the dispatcher has taken from blocks to assign them, as a lazy sequence of rows.
+    Iterating before the assignment builds the rows, which the jobs then keep. After the assignment,
+    use `rows`."""
 
     __slots__ = ("_ends", "parts")
 
@@ -258,8 +262,9 @@ class TakenJobs(Sequence[Job]):
 
 
 def taken_of(runs: Sequence[Run], is_of_many: bool) -> Sequence[Job]:
-    """Return the runs as a lazy `TakenJobs`, or as rows if they are short. A single short run at
-    the edge of a large batch stays lazy, because rows would force the whole batch into rows."""
+    """Return ranges of jobs that the dispatcher has taken as a lazy `TakenJobs`, or as rows if the
+    ranges are short. A single short range at the edge of a large batch stays lazy, because rows
+    would force the whole batch into rows."""
     is_edge = is_of_many and len(runs) == 1
     if not is_edge and sum([len(run.ids) for run in runs]) < SLICE_JOBS_MIN * len(runs):
         return [job for run in runs for job in run.block.materialise(run.ids)]
@@ -273,7 +278,8 @@ def ids_of(jobs: Sequence[Job]) -> list[int]:
 
 
 def id_ranges(jobs: Sequence[Job]) -> list[range]:
-    """Return the ids of taken jobs for `JobTable.started_together`, or [] if that cannot apply."""
+    """Return the id ranges of jobs that the dispatcher has taken from blocks, for
+    `JobTable.started_together`. Return [] if the jobs are a list of rows."""
     return jobs.runs if isinstance(jobs, TakenJobs) else []
 
 
