@@ -43,7 +43,8 @@ class Shares:
         return int(self._due_ms.get(who, self._now_ms))
 
     def until(self, who: str, other_turn: int, weight: int) -> int:
-        """Return how many jobs a participant may start before its time passes `other_turn`."""
+        """Return how many jobs a fair-share participant may start in a row before its virtual time
+        passes `other_turn`, that of its next competitor."""
         ahead_ms = other_turn - self._due_ms.get(who, self._now_ms)
         return max(int(ahead_ms * weight / self._expected_ms(who)), 0) + 1
 

@@ -63,7 +63,7 @@ class Records:
             rows.append((reason, first_ms, last_ms, count))
 
     def take(self) -> list[tuple[str, int, int, int]]:
-        """Remove and return all rows."""
+        """Remove and return all records of missed occurrences."""
         rows, self._rows = self._rows, []
         self._of_reason = {}
         return rows
@@ -73,8 +73,9 @@ class Records:
 
 
 class Decision(NamedTuple):
-    """The nominal times to launch on time and late, both ascending, with the missed occurrences and
-    the next occurrence. `starts` has the interval start of each of `late` and `launches`."""
+    """What a schedule does with its due occurrences: `launches` start on time, `late` ones are
+    caught up, and `missed` ones are only recorded. The first two are ascending nominal times, and
+    `starts` has the start of the data interval for each of `late` and `launches`."""
 
     launches: list[int]
     late: list[int]
@@ -192,7 +193,7 @@ class _DecisionBuilder:
             self._omit(row)
 
     def _flush(self, kept: int) -> None:
-        """Mark the newest `kept` queued occurrences for catch-up, and record the rest."""
+        """Mark the newest `kept` late occurrences for catch-up, and record the others as missed."""
         self._shed(kept)
         for row in self._waiting:
             if row[0]:

@@ -40,11 +40,11 @@ Steps = Generator[None, None, T]  # other tasks may run at each yield
 
 
 def resume_ms(plan: Plan, tz: Zone, hit: Hit, hash_id: str) -> int:
-    """Return the instant after which to continue from an omitted hit. Nothing runs in between.
+    """Return the time from which to continue the search for the next run, after a candidate fire
+    time (`hit`) that is omitted. Nothing runs in between.
 
-    This lets the search skip whole ranges: a schedule that fires every second has 86,400
-    instants on a holiday. A jump stops at a change of the UTC offset, because a local time may
-    repeat there.
+    This lets the search skip whole ranges: a schedule that fires every second has 86,400 instants
+    on a holiday. A jump stops at a change of the UTC offset, because a local time may repeat there.
     """
     at_s = hit.at_ms // 1000
     upto_s = 0
@@ -64,7 +64,8 @@ def resume_ms(plan: Plan, tz: Zone, hit: Hit, hash_id: str) -> int:
 
 
 def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
-    """Return the end of the consecutive local days that an exception excludes completely, or 0.
+    """Return the end of the consecutive local days from `at_s` on that a schedule's `except` rule
+    excludes completely, or 0.
 
     Return 0 near a clock change, and if a run from another day could be moved into this one.
     """
@@ -90,8 +91,8 @@ def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
 
 
 def _covers(exception: Expression, trigger: Trigger, hash_id: str) -> bool:
-    """Return whether the exception, on its days, matches every time of day that the trigger can
-    match."""
+    """Return whether a schedule's `except` rule, on its days, matches every time of day at which
+    the trigger can fire."""
     if trigger.cron:
         other = parse(trigger.cron, hash_id)
         return (
@@ -246,8 +247,9 @@ def interval_start(
 def _previous(
     plan: Plan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int
 ) -> Steps[int]:
-    """Plans can only be walked forwards, so this looks ever further back until it finds an
-    occurrence, and then bisects."""
+    """Return the time of the schedule's last occurrence before `nominal_ms`. Plans can only be
+    walked forwards, so this looks ever further back until it finds an occurrence, and then
+    bisects."""
     unbounded = structs.replace(plan, start_ms=0, end_ms=0, jitter_ms=0)
 
     def first_after(after_ms: int) -> Steps[int]:
@@ -279,7 +281,8 @@ def _previous(
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
 def _next(plan: Plan, hash_id: str, holidays: frozenset[int], after_ms: int) -> Hit | None:
-    """Return the next hit that runs. Schedules with the same plan share the cached result."""
+    """Return the next candidate fire time after `after_ms` that no holiday, window or other rule
+    omits. Schedules with the same plan share the cached result."""
     until_ms = after_ms + HORIZON_MS
     return _finished(_search(plan, hash_id, holidays, after_ms, until_ms, STEPS_MAX))
 
@@ -301,7 +304,8 @@ def _search(
     until_ms: int,
     steps_max: int,
 ) -> Steps[Hit | None]:
-    """Return the first hit that runs, or None if there is none up to `until_ms`."""
+    """Return the first candidate fire time after `after_ms` that no rule omits, or None if there is
+    none up to `until_ms`."""
     engine = _engine(plan, hash_id, holidays)
     tz = zone(plan.timezone)
     hits = _bounded(plan, engine, after_ms)
@@ -319,7 +323,7 @@ def _search(
 
 
 def _bounded(plan: Plan, hits: Hits, after_ms: int) -> Iterator[Hit]:
-    """Yield the hits within the plan's [start, end), at most one per instant."""
+    """Yield the candidate fire times within the plan's [start, end), at most one per instant."""
     last_ms = after_ms = max(after_ms, plan.start_ms - 1)
     for hit in hits(after_ms):
         if plan.end_ms and hit.at_ms >= plan.end_ms:
@@ -369,8 +373,8 @@ def _is_interval(plan: Plan) -> bool:
 def _jittered(
     plan: Plan, schedule_id: str, hit: Hit, following_ms: int | None, calendars: Calendars
 ) -> Steps[Occurrence]:
-    """Apply jitter to a hit. Jitter must not pass the next run, which is looked up if
-    `following_ms` is None."""
+    """Turn a candidate fire time into an occurrence by adding the schedule's jitter. Jitter must
+    not pass the next run, which is looked up if `following_ms` is None."""
     if not plan.jitter_ms:
         return Occurrence(hit.at_ms, hit.at_ms, hit.notes)
     at_ms = fire_ms(schedule_id, hit.at_ms, following_ms, plan.jitter_ms)
@@ -407,8 +411,8 @@ def _next_run_ms(
 
 
 def outside_blackouts(plan: Plan, tz: Zone, hits: Hits) -> Hits:
-    """Wrap a source of hits so that hits inside a blackout are marked as omitted. A blackout is
-    a period in which a schedule launches nothing, whatever its triggers say."""
+    """Wrap a source of candidate fire times so that those inside a blackout are marked as omitted.
+    A blackout is a period in which a schedule launches nothing, whatever its triggers say."""
     if not plan.blackouts and not plan.blackout_windows:
         return hits
     return lambda after_ms: _mark_blackouts(plan, tz, hits(after_ms))

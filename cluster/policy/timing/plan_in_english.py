@@ -138,8 +138,9 @@ def _numbers(unit: str, numbers: tuple[int, ...]) -> str:
 
 
 def _ranges(numbers: tuple[int, ...], names: tuple[str, ...], closing: str = "") -> str:
-    """List numbers by name, with runs of three or more as `a to b`. With `closing`, every run is a
-    range, and `closing` replaces the `:00` at its end."""
+    """Describe the values of a cron field in words, with three or more consecutive values as `a to
+    b`. With `closing`, even a single value is a range, and `closing` replaces the `:00` at its
+    end."""
     runs: list[list[int]] = []
     for number in numbers:
         if runs and number == runs[-1][-1] + 1:

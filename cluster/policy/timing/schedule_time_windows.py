@@ -64,7 +64,8 @@ def closes_at_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
 
 
 def closed_since_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
-    """Return the last closing of a window up to `at_s`. No older hit can still be deferred."""
+    """Return when a window last closed, at or before `at_s`. Only fire times since then can still
+    be waiting for the next opening."""
     local_s = tz.local_s(at_s)
     today = local_s // DAY_S
     closings = [
@@ -81,7 +82,8 @@ def closed_since_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
 
 
 def within(plan: Plan, tz: Zone, hits: Hits) -> Hits:
-    """Wrap a source of hits so that hits outside the windows are skipped or deferred."""
+    """Wrap a source of candidate fire times so that those outside the schedule's time windows are
+    skipped or deferred."""
     if not plan.windows:
         return hits
     if plan.outside == "skip":
@@ -104,10 +106,10 @@ def _drop_outside_windows(
 def _defer_outside_windows(
     windows: tuple[Window, ...], tz: Zone, hits: Hits, after_ms: int
 ) -> Iterator[Hit]:
-    """Yield hits, deferring those outside the windows to the next opening.
+    """Yield candidate fire times, deferring those outside the windows to the next opening.
 
-    The walk starts at the last closing, because hits since then still wait. All hits that wait for
-    the same opening become one occurrence.
+    The walk starts at the last closing, because the fire times since then still wait. All that wait
+    for the same opening become one occurrence.
     """
     from_ms = after_ms
     if not is_open(windows, tz.local_s(after_ms // 1000)):
@@ -132,7 +134,8 @@ def _defer_outside_windows(
 def _next_opening(
     windows: tuple[Window, ...], tz: Zone, hit: Hit
 ) -> tuple[int | None, Note | None]:
-    """Return when a hit runs (None: never), with a note if it is deferred."""
+    """Return when a candidate fire time runs: unchanged inside a window, otherwise at the next
+    opening (None: never). Also return a note if it is deferred."""
     local_s = tz.local_s(hit.at_ms // 1000)
     if hit.reason or is_open(windows, local_s):
         return hit.at_ms, None

@@ -25,9 +25,11 @@ DAYS_MOVED_MAX = 366
 
 
 class Group(Struct, frozen=True):
-    """The days [first, last], of which `target` is the only working day (None: there is none).
+    """A working day (`target`) and the adjacent days off, which together are the days [first,
+    last].
 
-    Occurrences on holidays move to the target. Those on an ordinary weekend stay.
+    Occurrences on holidays move to the target. Those on an ordinary weekend stay. `target` is None
+    if no working day is near enough.
     """
 
     first: int
@@ -49,7 +51,8 @@ def _union(calendars: tuple[frozenset[int], ...]) -> frozenset[int]:
 
 
 def observed(plan: Plan, tz: Zone, holidays: frozenset[int], hits: Hits) -> Hits:
-    """Wrap a source of hits with the plan's holiday rule."""
+    """Wrap a source of candidate fire times so that those on holidays are kept, skipped or moved,
+    as the plan says."""
     if plan.on_holiday == "run" or not holidays:
         return hits
     if plan.on_holiday == "skip":
@@ -58,7 +61,8 @@ def observed(plan: Plan, tz: Zone, holidays: frozenset[int], hits: Hits) -> Hits
 
 
 def group_of(day: int, holidays: frozenset[int], on_holiday: str) -> Group:
-    """Return the group that `day` belongs to."""
+    """Return the working day to which a holiday on `day` would move its runs, together with the
+    days off that share that working day."""
     step = 1 if on_holiday == "next" else -1
     target = _working_day(day, holidays, step)
     if target is None:
@@ -111,8 +115,8 @@ def _move_off_holidays(
 
 
 def _moved(tz: Zone, hits: Hits, source: int, target: int | None, after_ms: int) -> Iterator[Hit]:
-    """Yield the hits of day `source`, moved to day `target`. Hits up to `after_ms` may be
-    missing."""
+    """Yield the candidate fire times of day `source`, moved to day `target`. Those up to `after_ms`
+    may be missing."""
     days = 0 if target is None else target - source
     skipped_s = tz.instant_s(tz.local_s(after_ms // 1000) - days * DAY_S)
     end_ms = _start_ms(tz, source + 1)

@@ -1,4 +1,5 @@
-"""Produces the instants of a plan's triggers, and marks those that its exceptions exclude."""
+"""Produces the candidate fire times (`Hit`s) of a schedule's cron, interval and date triggers, and
+marks those that its `except` rules exclude."""
 
 from __future__ import annotations
 
@@ -24,8 +25,9 @@ def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
 
 
 def named(plan: Plan, schedule_id: str) -> Hits:
-    """Return the source of hits for a plan's triggers and exceptions. Raises TimingError for an
-    invalid expression."""
+    """Return a function that yields the candidate fire times of all of a plan's triggers, with
+    those that an `except` rule matches marked as excluded. Raises TimingError for an invalid
+    expression."""
     tz = zone(plan.timezone)
     sources = [_source(trigger, plan, tz, schedule_id) for trigger in plan.triggers]
     exceptions = [_source(trigger, plan, tz, schedule_id) for trigger in plan.unless]
@@ -48,8 +50,8 @@ def named(plan: Plan, schedule_id: str) -> Hits:
 
 
 class _Excluded:
-    """Tests instants against the exceptions. The instants must increase, so that each exception is
-    iterated at most once."""
+    """Tests whether a schedule's `except` rules exclude a fire time. The tested times must
+    increase, so that each rule is iterated at most once."""
 
     def __init__(self, exceptions: list[Hits]) -> None:
         self._exceptions = exceptions
@@ -105,8 +107,8 @@ REPEATS = ("first", "second", "both")
 
 
 class Rule(Struct, frozen=True, gc=False):
-    """How to treat gaps and repeated hours. With `real_time`, times in a gap are not made up, and
-    times in a repeated hour run twice."""
+    """How a cron trigger treats the local times that daylight saving time skips (`gap`) or repeats.
+    With `real_time`, skipped times are not made up, and times in a repeated hour run twice."""
 
     gap: str = "run"
     repeat: str = "first"
@@ -114,7 +116,8 @@ class Rule(Struct, frozen=True, gc=False):
 
 
 class _Steps:
-    """Finds a cron expression's next local time, and caches it for the following stretches."""
+    """Finds a cron expression's next local time. The result is cached, because it is asked for
+    again in each period between two clock changes."""
 
     def __init__(self, expression: Expression) -> None:
         self._expression = expression
@@ -130,7 +133,8 @@ class _Steps:
 
 
 def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> Iterator[Hit]:
-    """Yield the hits strictly after `after_ms`. Stop only if none comes within fifty years."""
+    """Yield a cron expression's fire times strictly after `after_ms`. Stop only if none comes
+    within fifty years."""
     steps = _Steps(expression)
     after_s = after_ms // 1000
     for stretch in zone.stretches(after_s + 1):
@@ -145,7 +149,8 @@ def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> 
 
 
 def _regular(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
-    """Yield the hits in this stretch, except passes of a repeated hour that the rule excludes."""
+    """Yield a cron expression's fire times in one period of constant UTC offset (`stretch`). In an
+    hour that the clock repeats, `rule` decides whether the first time, the second or both fire."""
     offset_s = stretch.offset_s
     again_until_s = stretch.start_s + stretch.before_s  # earlier local times are a second pass
     again_from_s = stretch.end_s + stretch.following_s  # later local times will repeat
@@ -161,7 +166,9 @@ def _regular(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Itera
 
 
 def _gap(steps: _Steps, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
-    """Yield the hits for the local times that the clock skipped at the start of this stretch."""
+    """Yield a cron expression's fire times for the local times that the clock skipped at the start
+    of `stretch`, as when daylight saving time begins. `rule` moves them or marks them as
+    omitted."""
     end_s = stretch.start_s + stretch.offset_s
     if rule.gap == "run":
         local_s = steps.next_s(stretch.start_s - 1 + stretch.before_s)

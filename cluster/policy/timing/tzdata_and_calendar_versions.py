@@ -50,7 +50,8 @@ def _pairs(items: list[str], separator: str) -> dict[str, str]:
 
 
 class Change(NamedTuple):
-    """The difference between two `Basis` values."""
+    """Says which inputs of fire times have a new version: tzdata, the cron library, or
+    calendars."""
 
     tzdata: bool
     cron: bool
