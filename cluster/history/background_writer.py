@@ -160,7 +160,8 @@ class History:
 
     @property
     def lacks(self) -> Sequence[Gap]:
-        """The known gaps, in log order."""
+        """The known gaps: ranges of log entries whose finished jobs this node is missing, in log
+        order."""
         return self._missing.gaps
 
     @property
@@ -347,8 +348,8 @@ class History:
             )
 
     def hide(self, index: int, tenant: str, until_ms: int) -> None:
-        """Stops returning what `erase` will remove, so that a new tenant with the same name cannot
-        read it in the meantime."""
+        """Hides a deleted tenant's rows from reads until `erase` has removed them, so that a new
+        tenant with the same name cannot read them."""
         self._deleted[tenant] = index, until_ms
 
     async def erase(self, index: int, tenant: str, until_ms: int) -> None:
@@ -358,9 +359,9 @@ class History:
         self._upkeep.eraser.ask(tenant, until_ms)
 
     def keep_only(self, tenants: Iterable[str], until_ms: int) -> None:
-        """Schedules deletion of what is on disk and finished by `until_ms`, except the data of
-        these tenants. A new cell uses this for the history that it has copied. Lookups stop
-        returning that data at once, as after `hide`."""
+        """Schedules deletion of the stored data up to `until_ms`, except that of these tenants. A
+        new cell uses this for the history that it has copied. Lookups stop returning that data at
+        once, as after `hide`."""
         tenants = frozenset(tenants)
         self._keep_only_arguments = tenants, until_ms
         self._upkeep.eraser.keep_only(tenants, until_ms)

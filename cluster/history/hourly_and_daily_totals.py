@@ -51,7 +51,7 @@ class RetryTotals(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 def tries_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None:
     """Returns the retry totals of these rows, or None if none was retried. Skips attempts from
-    before a job was revived, which were counted with its earlier outcome."""
+    before a dead letter was replayed, which were counted with its earlier outcome."""
     attempts, last, due_ms = map(rows.column, ("attempts", "attempt", "run_at_ms"))
     since_ms = _previous_finish_times(rows, positions)
     jobs = tries = busy_ms = pauses_ms = 0
@@ -72,7 +72,7 @@ def tries_of(rows: WeightedRows, positions: Sequence[int]) -> RetryTotals | None
 
 
 def _previous_finish_times(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
-    """Returns the previous finish time of each revived job, by position. Reviving resets
+    """Returns the previous finish time of each replayed dead letter, by position. A replay resets
     `failures`, so such a job has more failed attempts than failures, as does a restarted
     function."""
     attempts, failures = rows.column("attempts"), rows.column("failures")
@@ -90,7 +90,7 @@ def _previous_finish_times(rows: WeightedRows, positions: Sequence[int]) -> dict
 
 
 def first_due(rows: WeightedRows, positions: Sequence[int]) -> dict[int, int]:
-    """Counts these jobs by the DUE_STEP_MS bucket in which they first became due."""
+    """Returns a histogram of when these jobs first became due, in buckets of DUE_STEP_MS."""
     due_ms, times = rows.column("run_at_ms"), [rows.times[each] for each in positions]
     if rows.has("attempts"):  # a retry overwrites the due time, so use the creation time
         attempts, created_ms = rows.column("attempts"), rows.column("created_ms")
@@ -322,7 +322,8 @@ def _between(from_ms: Sequence[int], to_ms: Sequence[int]) -> list[int]:
 
 
 class Totals:
-    """Counts the chunks of a file that are not counted yet."""
+    """Aggregates newly written chunks of finished jobs into the hourly and daily totals, and
+    computes their search signatures. It only reads; `write_totals` stores the results."""
 
     def __init__(
         self,
@@ -337,8 +338,8 @@ class Totals:
         self._read_fresh = read_fresh
 
     def steps(self) -> Iterator[tuple[int, int, Sums, Signed] | None]:
-        """Counts a few chunks per step. Yields None, or a batch to store: the chunk id range, its
-        sums and its signatures."""
+        """Aggregates a few new chunks per step. Yields None, or a batch for `write_totals`: the
+        chunk id range, its sums and its signatures."""
         (start,) = self._db.execute("SELECT counted_to FROM progress").fetchone()
         sums: Sums = {}
         signed: Signed = []
@@ -430,8 +431,9 @@ def uncounted_ms(db: sqlite3.Connection) -> int:
 
 
 def forget(db: sqlite3.Connection, queues: tuple[str, str], until_ms: int) -> None:
-    """Deletes, in the open transaction, the buckets of the queue name range `queues` that ended by
-    `until_ms`. Later buckets stay, because `none_to` relies on them."""
+    """Deletes a tenant's totals that end by `until_ms`, in the open transaction. `queues` is the
+    range of its queue names. Later totals stay, because searches skip chunks by them
+    (`none_to`)."""
     db.execute(
         "DELETE FROM total WHERE queue >= ? AND queue < ? AND start_ms + span_ms <= ?",
         (*queues, until_ms),
@@ -467,8 +469,9 @@ class EncodedTotals(NamedTuple):
 def stored(
     db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str, before_ms: int = 1 << 62
 ) -> list[EncodedTotals]:
-    """Returns the buckets that overlap the time from `since_ms` to `before_ms`. The query returns
-    one row per bucket, because sqlite3 releases the GIL for each row and is slow to regain it."""
+    """Returns the encoded hourly or daily totals that overlap the time from `since_ms` to
+    `before_ms`. The query returns one row per hour or day, because sqlite3 releases the GIL for
+    each row and is slow to regain it."""
     steps = db.execute(
         "SELECT start_ms, count(*), json_group_array(json_array(queue, name, status)),"
         " CAST(group_concat(numbers, '') AS BLOB) FROM total"
@@ -565,8 +568,9 @@ def write_totals(
 
 
 def _expire_hours(db: sqlite3.Connection) -> None:
-    """Deletes old hourly totals. The search for those of tags covers only two hours, so that it
-    does not scan weeks of task totals. After a longer pause, the rest expires with the tasks."""
+    """Deletes old hourly totals. Totals by tag expire sooner than totals by task, and only their
+    two most recently expired hours are deleted, to avoid a scan of weeks of task totals. Any that
+    this misses expire with the task totals."""
     (last_ms,) = db.execute(
         "SELECT max(start_ms) FROM total WHERE span_ms = ?", (HOUR_MS,)
     ).fetchone()

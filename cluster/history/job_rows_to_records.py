@@ -71,7 +71,8 @@ class FinishedBatch:
         return self
 
     def in_turn(self) -> Iterator[FinishedBatch]:
-        """Yields the batches of earlier outcomes, then this batch."""
+        """Yields the batches to write, in order: first the earlier outcomes of jobs that finished
+        more than once, then this batch with the latest outcomes."""
         if self.before is not None:
             yield from self.before.in_turn()
         yield self
@@ -344,7 +345,8 @@ def needs_bytes(needs: Needs | KeyRow | None) -> bytes:
 
 @lru_cache(maxsize=1024)
 def _around_value(key: str) -> tuple[bytes, bytes]:
-    """Returns the encoded bytes before and after the value, for a job with this single key."""
+    """Returns the constant prefix and suffix of the encoded `needs` field for jobs whose only limit
+    key is named `key`. Only the key's value then has to be encoded for each job."""
     encoded, value = _encode(((), (((key, "", 1),), None))), _encode("")
     at = encoded.rindex(value)
     return encoded[:at], encoded[at + len(value) :]

@@ -230,7 +230,8 @@ class TenantEraser:
             inserts.done()
 
     def _name_ranges(self, tenant: str) -> list[tuple[str, str]]:
-        """Returns the half-open ranges of the names that a request covers."""
+        """Returns the half-open ranges of queue and schedule names to erase for a tenant. For
+        OTHERS, they cover all names except those of the tenants to keep."""
         if tenant != OTHERS:
             return [(f"{tenant}.", f"{tenant}/")]
         bounds = ["", *sorted(each + end for each in self._exempt for end in "./"), AFTER_ALL_NAMES]
@@ -252,7 +253,7 @@ class TenantEraser:
 def _kept_positions(
     rows: Chunk, requests: Mapping[str, int], kept: frozenset[str]
 ) -> Iterator[int]:
-    """Yields the positions of the jobs to keep."""
+    """Yields the positions of a chunk's jobs that none of the requests to erase a tenant covers."""
     ended = zip(rows.column("queue"), rows.column("finished_ms"), strict=True)
     for position, (queue, finished_ms) in enumerate(ended):
         tenant, dot, _ = queue.partition(".")

@@ -38,7 +38,7 @@ class PastAttempt(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class FinishedJob(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_only=True):
-    """A job's last row. `index` is the position in the Raft log that finished it."""
+    """The history's record of a finished job. `index` is the Raft log entry that finished it."""
 
     job_id: int
     index: int

@@ -250,8 +250,9 @@ class Store:
         return _SearchPlan(fits, arguments, inverted_index.query_terms(query), none_to)
 
     def _bands(self, wanted: _SearchPlan, top: int) -> tuple[int, Generator[int]]:
-        """Returns the lowest band covered (0 if all are), and the bands from `top` downwards that
-        may have matching rows."""
+        """Finds the bands (ranges of 4096 job ids) that may have matches for a search, from `top`
+        downwards. Returns the lowest band that was searched (0 if all were), and the bands
+        found."""
         ((posted_to, beyond),) = self._read(
             "SELECT posted_to, (SELECT id FROM chunk WHERE id > posted_to LIMIT 1 OFFSET ?)"
             " FROM progress",
@@ -465,8 +466,8 @@ def _condition(query: Query) -> tuple[str, list[Any]]:
 
 
 def _labels_of(queues: QueueSet) -> list[str]:
-    """Returns label substrings, of which every chunk with a job in these queues has at least
-    one."""
+    """Returns the substrings to look for in a chunk's summary text to find jobs of these queues.
+    Every chunk with such a job contains at least one of them."""
     named = [f"\nq={queue}\n" for queue in sorted(queues.names)]
     return named + [f"\nq={beginning}" for beginning in queues.beginnings]
 

@@ -47,8 +47,8 @@ _decode = msgspec.msgpack.Decoder(Function).decode
 
 
 class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A row of the table, as peers and backups carry it. `compressed` is a compressed
-    `Function`."""
+    """The stored step journal of one finished durable function, as peers and backups carry it.
+    `compressed` is a compressed `Function`."""
 
     job_id: int
     queue: str
@@ -60,7 +60,7 @@ class StoredSteps(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return cls(job_id, queue, finished_ms, compress(encode_with_values(function), PACKING))
 
     def function(self) -> Function:
-        """Raises zlib.error or MsgspecError if the row is damaged."""
+        """Decodes the step journal. Raises zlib.error or MsgspecError if the row is damaged."""
         return _decode(zlib.decompress(self.compressed))
 
 

@@ -159,7 +159,8 @@ class Chunk:
         )
 
     def of_each(self, ends: Sequence[int], name: str) -> Sequence[Any]:
-        """Returns a field's value in the last row of each run, given the runs' end positions."""
+        """Returns one value of a field for each run of consecutive rows, taken from the run's last
+        row. `ends` are the runs' end positions, as from `run_ends`."""
         packed = self._packed[_PLACES[name]]
         if packed is None or isinstance(packed, ConstantColumn):
             return [_DEFAULTS[name] if packed is None else packed.value] * len(ends)

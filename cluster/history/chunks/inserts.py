@@ -133,8 +133,8 @@ def _with_defaults(values: Values) -> Values:
 
 
 def _summary(values: Values) -> tuple[int, str | None]:
-    """Returns the statuses as bits, and all queues, names and tags as one text (None if it is too
-    long)."""
+    """Returns the summary by which a search can skip a chunk: its jobs' statuses as a bit mask, and
+    their queues, task names and tags as one text (None if it is too long)."""
     statuses = 0
     for status in set(values["status"]):
         statuses |= STATUS_BITS.get(status, OTHER_STATUS_BIT)
@@ -157,7 +157,8 @@ _RARE = [FIELDS.index(name) for name in RARE]
 
 
 def of_sums(packed: list[Column | None], count: int) -> Chunk | None:
-    """Returns a chunk with only the columns that totals need; None if its rows vary too much or use
+    """Returns a reduced copy of a chunk with only the columns that the hourly and daily totals
+    need, to keep in memory until it is aggregated. Returns None if its rows vary too much or use
     rare fields."""
     packed = [*packed, *[None] * (len(FIELDS) - len(packed))]
     if any(packed[place] is not None for place in _RARE):

@@ -46,8 +46,9 @@ _postings = msgspec.json.Decoder(Postings).decode
 
 
 def unposted(db: sqlite3.Connection) -> tuple[int, int, dict[tuple[int, int], int]] | None:
-    """Returns the id range of the next unindexed chunks and their bitmaps by (term, block). Returns
-    None if all counted chunks are indexed."""
+    """Computes the index entries for the next chunks that are not indexed yet. Returns their id
+    range and bitmaps by (term, block of bands), or None if all chunks that are in the totals are
+    indexed."""
     start, found = db.execute(
         "SELECT posted_to, (SELECT json_group_array(json_array(id, band, said, labels)) FROM"
         " (SELECT chunk.id, band, hex(said) AS said, labels FROM chunk LEFT JOIN signature"
@@ -67,8 +68,8 @@ def unposted(db: sqlite3.Connection) -> tuple[int, int, dict[tuple[int, int], in
 
 
 def _terms_of(signature: str | None, labels: str | None) -> Iterator[int]:
-    """Yields a chunk's terms: its signature's hashes, and its tenants, which come from its
-    labels."""
+    """Yields the terms under which a chunk is indexed: the hashes in its signature, and the tenant
+    prefixes of its queues."""
     if not signature or labels is None:
         yield UNINDEXED
         return
@@ -83,7 +84,8 @@ def _terms_of(signature: str | None, labels: str | None) -> Iterator[int]:
 def post(
     db: sqlite3.Connection, start: int, last_id: int, bits: dict[tuple[int, int], int]
 ) -> None:
-    """Stores postings in the open transaction, and deletes blocks below the oldest chunk."""
+    """Adds the bitmaps from `unposted` to the inverted index in the open transaction, and deletes
+    the bitmaps for job ids that are older than every chunk."""
     changed = db.execute("UPDATE progress SET posted_to = ? WHERE posted_to = ?", (last_id, start))
     if not changed.rowcount:
         return

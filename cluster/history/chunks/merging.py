@@ -62,8 +62,8 @@ Gathered = list[tuple[int, Chunk]]  # with their chunk ids
 
 
 class Merger:
-    """Counts, indexes and merges chunks incrementally. It holds no lock between steps, so the file
-    may change."""
+    """Adds new chunks to the hourly and daily totals and to the search index, and merges small
+    chunks. It works in steps and holds no lock between them, so the file may change."""
 
     def __init__(self, reader: Store, writer: Store, span_ms: int) -> None:
         """Sets up merging. `span_ms` is the largest difference between finish times within a merged
@@ -218,5 +218,6 @@ def _decoded(form: int, blob: bytes) -> Chunk | None:
 
 
 def restart_passes(db: sqlite3.Connection) -> None:
-    """Restarts both passes, in the open transaction, after chunks of older entries have arrived."""
+    """Resets the progress of compaction in the open transaction, so that chunks of older log
+    entries that have arrived late are merged too."""
     db.execute("UPDATE progress SET merged_to = 0, packed_to = 0")

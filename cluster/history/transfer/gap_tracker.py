@@ -12,8 +12,8 @@ from cluster.history.transfer.gaps import Gap, merged
 
 
 class MissingHistory:
-    """The current gaps. The writer thread moves new gaps from `unwritten` to `writing`, and back if
-    the write fails."""
+    """Tracks the gaps: ranges of log entries whose finished jobs this node is missing. The writer
+    thread moves new gaps from `unwritten` to `writing`, and back if the write fails."""
 
     def __init__(self, standing: WriteProgress) -> None:
         self.gaps = list(standing.gaps)

@@ -23,15 +23,16 @@ CREATE TABLE IF NOT EXISTS gap (
 
 
 class LogPlace(NamedTuple):
-    """The position in a log entry just after job `after_id`; 0 is the start of the entry."""
+    """A cursor for transferring history: the position just after job `after_id` among the jobs that
+    log entry `entry` finished. 0 is the start of the entry."""
 
     entry: int
     after_id: int = 0
 
 
 class Gap(NamedTuple):
-    """The missing rows after `(first_index, after_id)` through entry `last_index`. All of those
-    jobs finished at or before `until_ms`."""
+    """A range of finished jobs that this node's history is missing: those after job `after_id` of
+    log entry `first_index`, through entry `last_index`. All finished at or before `until_ms`."""
 
     first_index: int
     after_id: int

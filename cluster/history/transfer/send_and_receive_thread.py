@@ -98,7 +98,7 @@ class Exchange:
     async def offer(
         self, seal: TransferCodec, start: LogPlace, last_index: int, since_ms: int
     ) -> bytes:
-        """Returns the next piece after `start`, encoded and checksummed.
+        """Returns the next message of history after `start` for a peer, encoded and checksummed.
 
         Raises RangeMissingError, BusyError, or HistoryError when the file cannot be read.
         """
@@ -115,10 +115,10 @@ class Exchange:
         return sealed
 
     async def take(self, seal: TransferCodec, start: LogPlace, sealed: bytes) -> StoreResult:
-        """Stores a message that fills part of a gap from `start` on.
+        """Stores a peer's message that fills part of a gap from `start` on.
 
-        Raises TransferMessageError if it is not the requested piece, and HistoryError if it cannot
-        be written.
+        Raises TransferMessageError if it is not the requested message, and HistoryError if it
+        cannot be written.
         """
         pending = self._missing.pending()
         taken = await self.retry_after_repair(

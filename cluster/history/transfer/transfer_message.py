@@ -1,8 +1,8 @@
 """Defines and builds the checksummed messages in which nodes transfer history.
 
 A message holds all jobs that finished in a range of the log, encoded as chunks, except for those
-beyond the receiver's retention period. The seal is a digest of the content and the cluster id,
-keyed with the cluster's secret if there is one. It keeps damaged pieces and pieces from other
+beyond the receiver's retention period. Its checksum is a digest of the content and the cluster id,
+keyed with the cluster's secret if there is one. It keeps damaged messages and those from other
 clusters out of the file.
 """
 
@@ -77,8 +77,8 @@ class TransferCodec:
         return self._of(content) + content
 
     def open(self, sealed: bytes) -> TransferMessage:
-        """Verifies and decodes a message. Raises TransferMessageError unless a node of this cluster
-        sealed it."""
+        """Verifies and decodes a message. Raises TransferMessageError unless its checksum shows
+        that it is intact and from this cluster."""
         content = memoryview(sealed)[SEAL_BYTES:]
         if self._of(content) != sealed[:SEAL_BYTES]:
             raise TransferMessageError(
@@ -149,7 +149,8 @@ def build_message(
 def _reach(
     db: sqlite3.Connection, start: LogPlace, last_index: int, since_ms: int, span_max: int
 ) -> int:
-    """Returns the log entry up to which the chunks hold at least enough rows for one piece."""
+    """Returns the last log entry to read for one transfer message: the one at which the chunks from
+    `start` on reach the message's limit of rows, bytes or chunks. It is at most `last_index`."""
     found = db.execute(
         "SELECT last_index, jobs, length(rows) FROM chunk WHERE last_index BETWEEN ? AND ?"
         " AND first_index <= ? AND finished_ms >= ? ORDER BY last_index LIMIT ?",
@@ -177,7 +178,8 @@ def _picks(
 def _fitting(
     chunks: Sequence[Chunk], rows: Sequence[Pick], step_bytes: Mapping[int, int]
 ) -> Sequence[Pick]:
-    """Returns the leading rows that fit into one piece, and at least one if there are any."""
+    """Returns the leading rows that fit into one transfer message, and at least one if there are
+    any."""
     size_bytes = 0
     for taken, (_, job_id, number, position) in enumerate(rows[:ROWS_MAX]):
         payload, output, text = (
