@@ -224,7 +224,8 @@ def _of_queues(queues: Sequence[QueueView]) -> Iterable[Metric]:
 
 
 def _largest(queues: Sequence[QueueView]) -> Sequence[QueueView]:
-    """Returns all queues, or the largest and one row for the others."""
+    """Limits the queues exported as metrics to the QUEUES_SHOWN_MAX largest, and adds up the others
+    in one row without a name."""
     if len(queues) <= QUEUES_SHOWN_MAX:
         return queues
     shown = nlargest(QUEUES_SHOWN_MAX, queues, key=_size)

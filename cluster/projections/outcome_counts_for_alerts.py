@@ -32,7 +32,8 @@ def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
 
 
 def subjects_of(queue: str, task: str) -> list[Subject]:
-    """Returns the subjects towards which a job of this queue and task counts."""
+    """Returns the alert subjects whose counts include a job of this queue and task: the whole
+    cluster, the queue, the task, and the tenant's own task."""
     subjects = [("", ""), ("queue", queue), ("task", task)]
     tenant, dot, _ = queue.partition(".")
     return [*subjects, (TENANT_TASK, f"{tenant}.{task}")] if dot else subjects
