@@ -40,9 +40,12 @@ _STEP = re.compile(rf"{OF_WORKFLOW}([0-9]{{1,18}})/(.*)")
 
 
 class Origin(NamedTuple):
-    """Where a group of jobs came from. `is_own`: their key or caller ties them to the run.
-    `workflow`: their workflow's id, whose parent only the state knows. `is_deeper`: their parent is
-    a later job, which may itself be a child of the run."""
+    """Describes how a group of finished jobs is related to a schedule's run, to find its children.
+
+    `is_own`: their key or caller ties them to the run. `workflow`: their workflow's id, whose
+    parent only the state knows. `is_deeper`: their parent is a later job, which may itself be a
+    child of the run.
+    """
 
     lane: Lane
     is_own: bool = False
@@ -53,8 +56,8 @@ class Origin(NamedTuple):
 
 
 class ChildJobStats(Struct):
-    """Statistics for jobs of one origin. `busy_ms` is their total run time, and `open_ms` their
-    total time from due to finished."""
+    """Timing statistics for a group of possible child jobs of a schedule's run. `busy_ms` is their
+    total run time, and `open_ms` their total time from due to finished."""
 
     jobs: int = 0
     first_due_ms: int = NO_END
@@ -86,8 +89,9 @@ class RunTrace(NamedTuple):
 
 
 class RunTraces(NamedTuple):
-    """By schedule, the traces of its last completed runs (newest first) and of its current run.
-    Time ran out for the schedules in `unread` and for all from `unread_from` on."""
+    """The possible child jobs of each schedule's last completed runs (`ended`, newest first) and of
+    its current run (`live`), as read from the history. The search ran out of time for the schedules
+    in `unread` and for all from `unread_from` on."""
 
     ended: Mapping[str, Sequence[RunTrace]] = {}
     live: Mapping[str, RunTrace] = {}
@@ -99,7 +103,8 @@ class RunTraces(NamedTuple):
 
 
 def maker_of(key: str) -> int:
-    """Returns the job id that a stored key starts with, or 0. Workers use the same rule."""
+    """Returns the parent job id that a job's unique key starts with, or 0. Workers use the same
+    rule."""
     found = _KEY.match(key)
     return int(found[1]) if found else 0
 
@@ -111,8 +116,8 @@ def live_runs(state: State) -> dict[str, int]:
 
 
 def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
-    """Reads the schedules' traces in a history thread. Each schedule gets at most half of the
-    remaining time."""
+    """Reads the possible child jobs of each schedule's recent runs, in a history thread. Each
+    schedule gets at most half of the remaining time."""
     end_s, ended, going = (
         time.thread_time() + READ_S,
         dict[str, list[RunTrace]](),
@@ -164,7 +169,8 @@ def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, until_s: float
 
 
 def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
-    """Adds a chunk's jobs to the trace, handling consecutive similar jobs together for speed."""
+    """Adds the jobs of a history chunk that were submitted after a run to the statistics of its
+    possible children. Consecutive similar jobs are handled together for speed."""
     fields = ("queue", "name", "tags", "schedule_id", "status")
     queues, tasks, tags, schedules, statuses = map(rows.column, fields)
     first, end = (
@@ -193,7 +199,8 @@ def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
 
 
 def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:
-    """Classifies jobs by their key and tags. Returns None if they belong to another run."""
+    """Determines from their key and tags how jobs are related to a schedule's run. Returns None if
+    they belong to another run."""
     maker, is_called = maker_of(key), False
     for tag in tags:
         if step := _STEP.match(tag):

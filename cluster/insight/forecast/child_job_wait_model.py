@@ -41,9 +41,13 @@ UNREAD = "there was no time to look up whether its last runs waited for other jo
 
 
 class ChildWaits:
-    """Adds child jobs to `parts`, which must otherwise be complete. Jobs in `waiting` count only
-    through their parts. `usual` has the predicted arrivals of the jobs in `stages`, so that the
-    daily pattern does not count them again."""
+    """Adds to a forecast the child jobs that runs of schedules wait for, so that a run ends after
+    its children. `parts` must otherwise be complete.
+
+    `waiting` has the ids of the parent jobs, which count only through their parts. `usual` has the
+    predicted arrivals of the children in `stages`, so that the daily pattern does not count them
+    again.
+    """
 
     def __init__(
         self,
@@ -111,7 +115,7 @@ class ChildWaits:
         return found
 
     def _live_children(self, run: TrackedRun, job_id: int) -> dict[Source, list[int]]:
-        """Returns the live descendants of a job, grouped by source."""
+        """Returns the live descendants of a job, grouped by (queue, task) or by workflow name."""
         tables, found = self._state.tables, defaultdict[Source, list[int]](list)
         makers, known, counts = [job_id], {job_id}, dict[Lane, bool]()
         for maker in makers:
@@ -161,7 +165,8 @@ class ChildWaits:
             run.guesses += () if is_sure else (IF_IT_WAITS,)
 
     def _watch(self, run: TrackedRun, source: Source, ids: list[int]) -> Iterator[int]:
-        """Tracks these jobs or workflows as children of the run, and yields their parts."""
+        """Makes the forecast track the end of these child jobs or workflows of a schedule's run.
+        Yields the indexes of the tracked groups (parts) that contain them."""
         parts = self._parts
         if source[0]:
             run.needs = tuple({*run.needs, source[0]})
@@ -217,8 +222,9 @@ class ChildWaits:
         there: Mapping[Source, list[int]] = {}, made: Mapping[Source, int] = {},
         idle_ms: float = 0.0,
     ) -> tuple[int, ...]:  # fmt: skip
-        """Adds parts for the stages that have not begun and for the rest of those that have.
-        Returns the parts that the run waits for."""
+        """Adds to the forecast the child jobs that a schedule's run has yet to submit, going by its
+        last run. Returns the indexes of the tracked groups of jobs (parts) that the run waits
+        for."""
         add, ends = self._parts.add, list[tuple[int, ...]]()
         begun = [stage for stage in routine.stages if made.get(stage.source)]
         over = max((max(stage.after, default=-1) for stage in begun), default=-1)
@@ -259,8 +265,8 @@ def _head_ms(routine: RunPattern) -> float:
 
 
 def _submits_gradually(stage: Stage) -> bool:
-    """Returns whether a stage submits its jobs gradually, so that more follow after the first
-    ones."""
+    """Returns whether the last run submitted this group of child jobs gradually, so that more are
+    expected after the first ones."""
     return stage.is_gradual and stage.made > 1
 
 
@@ -277,8 +283,8 @@ Source = tuple[str, str]  # (queue, task) for jobs, or ("", name) for workflows
 
 
 class Stage(NamedTuple):
-    """A group of similar child jobs that became due `gap_ms` after the stages in `after` finished.
-    `made` is the number of jobs or workflows of this source that the run submitted."""
+    """One phase of a schedule's run: similar child jobs that became due `gap_ms` after the stages
+    in `after` finished. `made` is the number of such jobs or workflows that the run submitted."""
 
     source: Source
     lane: Lane
@@ -294,7 +300,8 @@ class Stage(NamedTuple):
 
     @property
     def least_ms(self) -> float:
-        """The stage's duration with unlimited slots, given that its jobs become due gradually."""
+        """The shortest time that these child jobs take even with unlimited slots, because the
+        parent submits them gradually. It is 0 if the parent does not."""
         child_stats = self.children
         busy = min(child_stats.busy_ms / max(child_stats.open_ms, 1), 1.0)
         return (
@@ -303,9 +310,13 @@ class Stage(NamedTuple):
 
 
 class RunPattern(NamedTuple):
-    """The pattern of a schedule's runs, from the run that began at `start_ms` and continued for
-    `tail_ms` after its last stage. `left_alone` are the children that it does not wait for.
-    `has_unlinked_children` means that jobs not marked as its children finished with every run."""
+    """Describes which child jobs a schedule's runs submit and wait for, as learned from the last
+    run.
+
+    That run began at `start_ms` and continued for `tail_ms` after its last stage of children.
+    `left_alone` are the children that it does not wait for. `has_unlinked_children` means that jobs
+    not marked as its children finished with every run.
+    """
 
     stages: Sequence[Stage] = ()
     start_ms: int = 0
@@ -316,8 +327,8 @@ class RunPattern(NamedTuple):
 
 
 class TracedJobs:
-    """The jobs of a trace, split into the run's children (`own`) and others (`unlinked_children`).
-    `counts` says which lanes can hold children."""
+    """The jobs that were submitted after a schedule's run began, split into the run's children
+    (`own`) and others (`unlinked_children`). `counts` says which lanes can hold children."""
 
     def __init__(self, state: State, trace: RunTrace, counts: Callable[[Lane], bool]) -> None:
         self.own = defaultdict[tuple[Source, Lane, str], ChildJobStats](ChildJobStats)
@@ -366,8 +377,8 @@ def routine_of(
     counts: Callable[[Lane], bool],
     alive: Iterable[Source],
 ) -> RunPattern:
-    """Derives the pattern from the newest trace. `alive` are the sources of these runs' unfinished
-    children."""
+    """Infers from a schedule's recent runs which child jobs a run waits for, and in what order.
+    `alive` has the (queue, task) pairs and workflow names of these runs' unfinished children."""
     works = [TracedJobs(state, trace, counts) for trace in traces]
     left_alone = frozenset(alive).union(
         source

@@ -48,7 +48,9 @@ class TrackedRun(Struct):
 
 
 class Parts:
-    """The parts of the current state. `of_job` maps individually tracked jobs to their parts."""
+    """The dependency graph of the groups of jobs (parts) whose finish times the forecast tracks,
+    such as schedule runs and workflow steps. `of_job` maps individually tracked jobs to their
+    parts."""
 
     def __init__(self, state: State, kinds: JobKinds, now_ms: int, horizon_ms: float) -> None:
         self._state, self._kinds = state, kinds
@@ -68,11 +70,12 @@ class Parts:
 
     @property
     def has_ranges(self) -> bool:
-        """Whether any jobs belong to a part through a range of ids."""
+        """Whether any jobs are tracked by id range instead of individually in `of_job`."""
         return bool(self._ranges)
 
     def edges(self) -> set[int]:
-        """Returns the ids at which the result of `find` may change."""
+        """Returns the job ids at which a tracked job or range begins or ends. All jobs between two
+        of them belong to the same part, so a block can be counted range by range."""
         of_ranges = (edge for first, end, _ in self._ranges for edge in (first, end))
         return {*self.of_job, *(job_id + 1 for job_id in self.of_job), *of_ranges}
 
@@ -83,19 +86,22 @@ class Parts:
         return -1
 
     def find(self, job_id: int) -> int:
-        """Returns a job's part, or -1 if its finish time is not tracked."""
+        """Returns the index of the tracked group (part) that contains a job, or -1 if the job's
+        finish time is not tracked."""
         found = self.of_job.get(job_id, -1)
         return found if found >= 0 or not self._ranges else self._in_range(job_id)
 
     def _watch(self, job_id: int) -> int:
-        """Returns a job's part, and creates one if it has none."""
+        """Starts tracking a job's finish time if necessary, and returns the index of its group
+        (part)."""
         found = self.find(job_id)
         if found < 0:
             found = self.of_job[job_id] = self.add(Part())
         return found
 
     def watch_all(self, job_ids: list[int]) -> set[int]:
-        """Returns the parts of these jobs. Jobs without a part share one new part."""
+        """Tracks the finish times of these jobs, and returns the indexes of their groups (parts).
+        Jobs that were not tracked yet share one new part."""
         parts = {job_id: self.find(job_id) for job_id in sorted(job_ids)}
         found, ranges = {*parts.values()} - {-1}, list[list[int]]()
         for job_id in (job_id for job_id, part in parts.items() if part < 0):
@@ -146,7 +152,8 @@ class Parts:
             self.more.append((kind, fires_ms[-1] - now_ms + every_ms, every_ms))
 
     def _fires_ms(self, row: ScheduleRow, most: int) -> list[int]:
-        """Returns the next fire times through the first beyond the horizon, at most `most` + 1."""
+        """Returns a schedule's next fire times, through the first one after the end of the
+        forecast, and at most `most` + 1."""
         if row.paused or not row.next_fire_ms:
             return []
         end_ms, found = self._now_ms + self._horizon_ms, [row.next_fire_ms]

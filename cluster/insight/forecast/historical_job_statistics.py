@@ -30,7 +30,8 @@ class TaskStatistics(NamedTuple):
 
     @property
     def is_vague(self) -> bool:
-        """Whether the sample is too small for its variance."""
+        """Whether too few runs are known to estimate the mean run time reliably, given how much the
+        run times vary."""
         mean = sum(self.runs_ms) / SAMPLES
         variance = sum((each - mean) ** 2 for each in self.runs_ms) / SAMPLES
         return self.ran < RELIABLE_RUNS_MIN or self.ran * mean**2 < SURE**2 * variance

@@ -156,8 +156,9 @@ class JobKinds:
         return tuple(each for each in asks if tables.limits.of_key(each[0]) is not None)
 
     def join(self, jobs: Mapping[Apart, int]) -> Mapping[Apart, Apart]:
-        """Groups rare keys and locks, given job counts, and returns each job class's grouped form.
-        Call it before creating their kinds."""
+        """Merges rarely used limit keys and locks into groups, to keep the simulation small. `jobs`
+        counts the jobs per combination of keys, requirements and locks, and the result maps each
+        combination to its merged form. Call it before creating their kinds."""
         self._crowds = KeyGroups(self._state, jobs)
         return self._crowds.joined
 

@@ -161,8 +161,8 @@ def last_end(begun: Sequence[StartedJobs], part: float = MIDDLE) -> float:
 
 
 def p90_delay(begun: Sequence[StartedJobs]) -> float:
-    """Return how much later than `last_end` the 90th percentile is. This includes the uncertain
-    start of jobs that waited for the others, whose run times add up."""
+    """Return how much later than expected (`last_end`) the last of these jobs ends at the 90th
+    percentile. This includes the uncertain start of jobs that waited for the others."""
     longest = last_end(begun, NINE_OF_TEN) - last_end(begun)
     jobs = sum(each.jobs for each in begun)
     squares = sum(each.varies * each.jobs for each in begun) / jobs**2
@@ -171,7 +171,8 @@ def p90_delay(begun: Sequence[StartedJobs]) -> float:
 
 
 def varies(runs: Sequence[float], again: float) -> float:
-    """Compute `StartedJobs.varies`, where `again` is the fraction of attempts that are retried."""
+    """Return the variance of a job's total run time, including retries, divided by its squared
+    mean. `again` is the fraction of attempts that are retried."""
     mean = sum(runs) / len(runs)
     return (1 - again) * sum((run / mean - 1) ** 2 for run in runs) / len(runs) + again
 
@@ -198,8 +199,8 @@ def _log_ended(runs: Sequence[float], after: float) -> float:
 class _Tail:
     """Extrapolates the distribution of run times beyond the longest sample.
 
-    Each step adds the time by which the samples grow when they become nine times rarer. For a heavy
-    tail, each step is longer than the one before.
+    The gap between the longest samples shows how much longer a run gets when it is nine times
+    rarer. Each further factor of nine adds that time again, or more if the tail is heavy.
     """
 
     def __init__(self, runs: Sequence[float]) -> None:
@@ -213,7 +214,8 @@ class _Tail:
             self._growth = min(max(self._step / max(earlier, 1e-9), 1.0), GROWTH_MAX)
 
     def left(self, after: float) -> float:
-        """Return the fraction of the tail that takes longer than `after`."""
+        """Return the fraction of the runs beyond the longest sample that also take longer than
+        `after`."""
         if not self._step:
             return 0.0
         steps, growth = (after - self._last) / self._step, self._growth
@@ -222,7 +224,8 @@ class _Tail:
         return math.exp(-steps * self._rarer)
 
     def longest(self, jobs: int) -> float:
-        """Return a practical upper bound on the time that the tail adds for this many jobs."""
+        """Return a practical upper bound on how far the slowest of this many jobs exceeds the
+        longest sampled run time."""
         if not self._step:
             return 0.0
         steps, growth = math.log(10 * (jobs + 1)) / self._rarer, self._growth
@@ -339,16 +342,17 @@ class _WaitingLine:
         return found
 
     def end_distribution(self, at: float, jobs: int, ran: float) -> StartedJobs:
-        """Return the end distribution of jobs that start at `at`. Any job could have been the one
-        to fail, so for retried jobs both run times count as uncertain."""
+        """Return the distribution of the end times of jobs that start at `at`. For retries, `ran`
+        is the duration of the failed attempt. Any job could have been the one to fail, so both
+        attempts' run times count as uncertain."""
         if not ran:
             return StartedJobs(at, jobs, self.sorted_runs, self.varies)
         self.runs_twice = self.runs_twice or two_attempts_distribution(self.sorted_runs)
         return StartedJobs(at - ran, jobs, self.runs_twice, self.varies)
 
     def running_distribution(self, ran: float, left: float) -> StartedJobs:
-        """Return the end distribution of jobs that have already run for `ran`, with a count of
-        0."""
+        """Return the distribution of the remaining run time of jobs that have already run for
+        `ran`. Its number of jobs is 0, and the caller adds to it."""
         longer = [run - ran for run in self.sorted_runs if run > ran > 0]
         return StartedJobs(0.0, 0, longer or [left], self.varies)
 
@@ -480,7 +484,8 @@ class _Simulation:
                 queue.empty_ms = at_ms
 
     def _admit(self, step: int) -> list[QueueProjection]:
-        """Close the parts that end and enqueue the due jobs. Return the queues with a backlog."""
+        """Begin a simulation step: finish the tracked runs and workflow steps (parts) that end in
+        it, and enqueue the jobs that become due. Return the queues with a backlog."""
         for part in self._ends[step]:  # The list grows during the loop.
             self._close(part, step)
         for due, kind, jobs, part, ran in sorted(self._coming[step]):
@@ -492,7 +497,8 @@ class _Simulation:
         return [self._lines[number].queue for number in self._waiting]
 
     def _start_jobs(self, step: int) -> None:
-        """Start jobs in the dispatcher's order: tenant's turn, priority, queue's turn, then age."""
+        """Start waiting jobs in the dispatcher's order: by the tenant's fair share, then priority,
+        the queue's fair share, and age."""
         lines = self._lines
         heap = [
             self._dispatch_order(lines[number])
@@ -523,7 +529,8 @@ class _Simulation:
         return line.tenant.had, priority, line.share.had, due, line.number
 
     def _start_first(self, line: _WaitingLine, step: int) -> bool:
-        """Start jobs from a kind's first lot. Return False if no more can start in this step."""
+        """Start as many of the oldest waiting jobs of one kind as slots and limits allow. Return
+        False if no more of that kind can start in this simulation step."""
         cohort = line.lots[0]
         jobs, room, gate = int(cohort[1]), ENDLESS, ""
         late = self._late(line) if self._is_rated else 0.0
@@ -598,8 +605,8 @@ class _Simulation:
     def _occupy(
         self, places: list[SlotCapacity], step: int, lasts: float, jobs: int, taken: int
     ) -> None:
-        """Schedule the release of capacity that jobs hold for `lasts` steps from `step` on. `taken`
-        is the capacity that still has to be deducted at `step`."""
+        """Schedule the release of the slots and concurrency that jobs hold for `lasts` simulation
+        steps from `step` on. `taken` is the capacity that still has to be deducted at `step`."""
         whole = int(lasts)
         first, second = min(step + whole, self._steps), min(step + whole + 1, self._steps)
         part = lasts - whole
@@ -622,7 +629,8 @@ class _Simulation:
     # -- parts -----------------------------------------------------------------------------------
 
     def _end(self, part: int, jobs: int, at: float, step: int) -> None:
-        """Record that jobs of a part end at `at`. Once all have started, schedule the part's end.
+        """Record that some jobs of a tracked group (a part) end at `at`. Once all its jobs have
+        started, schedule the group's end.
 
         That end comes from the distribution and not from the drawn run times, because any of the
         jobs may run longest.
@@ -653,7 +661,8 @@ class _Simulation:
                 self._least[part] = max(self._least[part], due + lasts)
 
     def _close(self, number: int, step: int) -> None:
-        """End a part, and begin the parts that waited only for it."""
+        """Record the end time of a tracked group of jobs (a part), such as a workflow step, and
+        begin the groups that waited only for it."""
         self._ended[number] = self._last[number] * self._step_ms
         for follower in self._then.get(number, ()):
             self._after[follower] -= 1
@@ -663,7 +672,8 @@ class _Simulation:
                 self._begin(follower, self._outlook.parts[follower], step)
 
     def _begin(self, number: int, part: Part, step: int) -> None:
-        """Make a part's jobs due, or start its waiting time if it has no jobs."""
+        """Make the jobs of a tracked group (a part) due once its dependencies have ended. A part
+        without jobs only waits for its `lasts_ms`."""
         due = max(part.due_ms / self._step_ms, self._last[number], 0.0)
         for kind, jobs in part.lots:
             self._need(number, kind, jobs, due)
@@ -674,8 +684,8 @@ class _Simulation:
 
 
 class SlotCapacity:
-    """The capacity of one pool (its slots) or limit (the room under it). `changes` is the change of
-    free capacity in each step."""
+    """The simulated capacity of one worker pool, or of one concurrency or rate limit. `free` is how
+    many more jobs may run, and `changes` is how that number changes in each time step."""
 
     __slots__ = (
         "begun", "changes", "free", "gate", "interval", "next_start", "pace", "paces", "tolerance"
@@ -701,13 +711,14 @@ class SlotCapacity:
         return found
 
     def _start_interval(self, cost: int, late: float) -> float:
-        """Return the time between two starts. A late start is made up only within the burst
-        allowance."""
+        """Return the time between two starts under this rate limit, if each job waits `late` for a
+        slot. That wait is made up only within the burst allowance."""
         interval = self.interval * cost
         return interval + max(late - max(self.tolerance - interval, 0.0), 0.0)
 
     def starts(self, step: int, cost: int, late: float) -> float:
-        """Return how many jobs the rate allows in this step, if each starts `late`."""
+        """Return how many jobs this rate limit lets start in a simulation step, if each waits
+        `late` for a slot."""
         if not self.interval or not cost:
             return ENDLESS
         left = step + 1 + self.tolerance - max(self.next_start, step)
@@ -718,7 +729,9 @@ class SlotCapacity:
             self.next_start = max(self.next_start, step) + self._start_interval(cost, late) * jobs
 
     def count(self) -> None:
-        """End a step. While all slots are busy, its starts measure how often a slot frees up."""
+        """Update the moving average of job starts per simulation step in this pool, at the end of a
+        step. While all slots are busy, it measures how often a slot frees up, from which `wait`
+        estimates the wait for a slot. It is reset when a slot is free."""
         self.paces = {}
         if self.free > EPSILON:
             self.pace = {}
@@ -731,9 +744,11 @@ class SlotCapacity:
         self.begun.clear()
 
     def wait(self, line: tuple[float, int]) -> float:
-        """Return the mean wait for a slot of a job that only more urgent jobs can overtake.
+        """Estimate how long a rate-limited job waits for a slot in this pool, if only more urgent
+        jobs can overtake it.
 
-        Slots that its own kind frees do not count, because they are taken before its rate opens.
+        Slots that jobs of its own kind free do not count, because they are taken before the rate
+        limit allows its start.
         """
         pace = sum(self.paces.values()) - self.pace.get(line, 0.0)
         if pace <= 0:

@@ -273,7 +273,8 @@ NAMED_MAX = 3  # tasks with few runs that one warning names
 
 
 class Uncertainties:
-    """The forecast's uncertainties by queue, each with the time from which it applies."""
+    """Collects the reasons why a queue's forecast may be wrong, such as unknown run times or pool
+    sizes, each with the time from which it applies."""
 
     def __init__(self, forecast_input: ForecastInput) -> None:
         self._first_ms: dict[str, dict[str, float]] = {}

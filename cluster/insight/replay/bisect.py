@@ -106,10 +106,11 @@ class Range(NamedTuple):
 
 
 class BisectResult(Struct, frozen=True):
-    """The condition last became true at entry `index`, or in the idle time before it.
+    """The result of a search that found when the condition last became true: at log entry `index`,
+    or in the idle time before it.
 
-    `did` are the related actions in that entry, and `before` the earlier ones, newest first. The
-    condition became true `times` times in this snapshot interval, first at `first_ms`.
+    `did` are the related operator actions in that entry, and `before` the earlier ones, newest
+    first. The condition became true `times` times in this snapshot interval, first at `first_ms`.
     """
 
     index: int
@@ -205,8 +206,8 @@ class _Watch:
         self._found = NotFound(at_ms if self._holds else 0)
 
     def before(self, step: Step) -> None:
-        """Handles the time since the previous entry, in which the range or the condition may
-        begin."""
+        """Checks, before an entry is applied, whether the searched time range began or the
+        condition became true in the idle time since the previous entry."""
         from_ms, to_ms = self._wanted
         if step.batch.now_ms >= from_ms:
             if self._holds is None:

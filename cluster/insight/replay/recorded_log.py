@@ -207,7 +207,8 @@ def _of_backups(text: str, scratch: Path) -> RecordedLog:
 
 
 def leading_to(record: RecordedLog, file: str, scratch: Path) -> RecordedLog:
-    """Returns the record with this backup added to its snapshots. Raises BackupError."""
+    """Returns the recorded log with the backup at `file` as a further snapshot. Raises
+    BackupError."""
     starts = [*record.starts, *(_of_backup(one, scratch) for one in list_backups(file))]
     return record._replace(starts=sorted(starts, key=lambda start: start.index))
 

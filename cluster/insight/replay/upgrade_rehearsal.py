@@ -35,7 +35,7 @@ TIMER = "a timer"
 
 
 class DigestMark(Struct, frozen=True):
-    """The digest that `who` has after the entry at `index`."""
+    """A state digest that the replay must match: the one that `who` had after log entry `index`."""
 
     who: str
     index: int
@@ -96,7 +96,8 @@ class _DigestComparison:
         self._result = result
 
     def pass_by(self, index: float, digest: int) -> None:
-        """Compares `digest` with all remaining marks before entry `index`."""
+        """Compares the replayed `digest` with the cluster's unchecked digests from before entry
+        `index`."""
         while self._remaining_marks and self._remaining_marks[-1].index < index:
             self.compare(self._remaining_marks.pop(), digest)
 
@@ -168,7 +169,8 @@ class _SnapshotComparison:
         return bool(self._later)
 
     def pass_by(self, index: float, state: State) -> None:
-        """Handles the snapshots before entry `index`, which should equal `state`."""
+        """Compares the replayed `state` with a snapshot from before entry `index`, if that snapshot
+        is the last one or a digest has already differed. Other snapshots are skipped."""
         while self._later and self._later[0].index < index:
             reported = self._later.pop(0)
             if self._result.differs or not self._later:
@@ -184,7 +186,8 @@ def _commands(step: Step) -> list[str]:
 def _fields(
     record: RecordedLog, start: StartingState, result: RehearsalResult, found: Sequence[Difference]
 ) -> list[Field]:
-    """Traces the differences to their commands, and sorts the most recently changed first."""
+    """Returns the fields in which the replayed state differs from the cluster's, each with the
+    commands that changed it. The most recently changed field comes first."""
     last = result.differs.index if result.differs else result.last
     made = origins(record, start, last, [each.place for each in found])
     fields = [
@@ -281,7 +284,8 @@ class Difference(NamedTuple):
 
 
 def differences(here: State, there: State) -> Iterator[Difference]:
-    """Yields the first differences of each kind. Equal states take a second per million jobs."""
+    """Yields where the replayed state differs from the cluster's, at most EACH_MAX times per kind
+    of row. Comparing equal states takes a second per million jobs."""
     if _checksum(here) == _checksum(there):
         return
     for kind in ("cluster", "job", "schedule", "request", "unique", *here.tables.standalone):
@@ -289,7 +293,7 @@ def differences(here: State, there: State) -> Iterator[Difference]:
 
 
 def value(state: State, place: StateLocation) -> str | None:
-    """Returns the value at a place as text, or None if the row does not exist."""
+    """Returns one row or field of the state as text, or None if the row does not exist."""
     row = _row(state, place.kind, place.name)
     if row is None:
         return None

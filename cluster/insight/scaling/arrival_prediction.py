@@ -85,7 +85,8 @@ def predict(buckets: Iterable[EncodedTotals], now_ms: int) -> Expected:
 
 
 class Patterns:
-    """Caches the prediction, and renews it in the background once per step."""
+    """Caches the predicted job arrivals, and recomputes them in the background every ten
+    minutes."""
 
     def __init__(self, history: History) -> None:
         self._history = history

@@ -81,7 +81,8 @@ class StartupTimes:
 
 
 class _CachedNeeds(NamedTuple):
-    """A cached result. `changes` is the count of worker changes when it was computed."""
+    """A cached scaling recommendation. `changes` is the count of worker changes when it was
+    computed."""
 
     found: Needs
     until_ms: int
@@ -232,8 +233,9 @@ class Scaling:
     async def _labelled(
         self, pool: PoolKey, rows: list[WorkerRow], slices: Slices
     ) -> list[WorkerRow]:
-        """Returns the workers of a labelled pool. The caller's key was checked against the pool's
-        queues, so a worker that has just come with other queues is left out."""
+        """Returns the workers of a pool that is defined by a `pool` label. The caller's API key was
+        checked against the pool's queues, so a worker that has just come with other queues is left
+        out."""
         labelled, queues, found = LabelledPools(self._raft.state), set(pool[1]), list[WorkerRow]()
         owner = labelled.owner(pool)
         for row in rows:

@@ -44,8 +44,9 @@ class SlotDemand:
 
     @property
     def wanted_slots(self) -> int:
-        """The expected jobs include those that have already arrived, so the prediction is a floor
-        and is not added."""
+        """The slots that the pool needs for its running, waiting and soon due jobs. The predicted
+        arrivals include jobs that have already arrived, so the prediction is a floor and is not
+        added."""
         asked = self.occupied + self.slots
         return max(
             self.pool.busy,
@@ -61,7 +62,8 @@ class SlotDemand:
 
 
 def occupied_fraction(run_s: float, target_s: float) -> float:
-    """Returns the average share of the target wait for which a running job keeps its slot."""
+    """Returns the fraction of the next `target_s` seconds for which a running job keeps its slot,
+    on average, if such jobs run for `run_s`."""
     return run_s / 2 / target_s if run_s <= target_s else 1 - target_s / 2 / run_s
 
 
@@ -160,8 +162,8 @@ def _keep(
     times: RunTimes,
     target_s: float,
 ) -> Steps[dict[str, float]]:
-    """Sets each pool's `occupied` slots from the mix of running tasks. Returns `occupied_fraction`
-    by task."""
+    """Estimates how many of each pool's slots the running jobs keep during the target wait, and
+    stores that in `occupied`. Returns `occupied_fraction` by task."""
     held: dict[str, float] = {}
     running, kept = Counter[Pool](), dict[Pool, float]()
     for count, row in enumerate(list(state.tables.task_names.values()), 1):

@@ -43,8 +43,9 @@ class Pool:
 
 
 class Offer(NamedTuple):
-    """The jobs that some workers of a pool accept. A job goes to the most specialised offer with
-    the fewest resources (lowest `rank`), so that a plain job does not start a GPU worker."""
+    """The queues and labels of some workers of a pool, which decide the jobs that they accept. A
+    job counts towards the most specialised offer with the fewest resources (lowest `rank`), so that
+    a plain job does not start a GPU worker."""
 
     rank: tuple[object, ...]
     pool: Pool
@@ -79,8 +80,9 @@ class WorkerPools:
         self._seen: set[tuple[object, ...]] = set()
 
     def taker(self, kind: Kind) -> Offer | None:
-        """Returns the offer that should run such jobs, preferring current workers to departed ones.
-        Returns None if more workers would not help."""
+        """Chooses the pool to scale up for jobs of this kind, and returns the matching `Offer` of
+        its workers. Current workers are preferred to departed ones. Returns None if more workers
+        would not help."""
         if (kind.queue, kind.name) == MESSAGES:
             return None
         if (offer := self.known_taker(kind)) is not None:
@@ -90,7 +92,8 @@ class WorkerPools:
         return self._newcomer(kind)
 
     def known_taker(self, kind: Kind) -> Offer | None:
-        """Does what `taker` does, but only considers pools whose workers have offered the task."""
+        """Returns the best `Offer` for jobs of this kind among the current and departed workers
+        that have offered the task, or None."""
         for offers in (self._offers, self._past):
             for offer in offers.get(kind.name, ()):
                 if offer.accepts(kind.queue, kind.wants):
@@ -137,7 +140,8 @@ class WorkerPools:
 
 
 def _is_scalable(spec: WorkerSpec) -> bool:
-    """The worker that sends notifications runs inside the leader, and belongs to no pool."""
+    """Returns whether autoscaling counts this worker. The worker that sends notifications runs
+    inside the leader, and belongs to no pool."""
     return spec.tasks != (MESSAGES[1],)
 
 
@@ -256,8 +260,9 @@ class LabelledPools:
             self._queues.setdefault(owner, {}).update(dict.fromkeys(key[1]))
 
     def add_departed(self, rows: Iterable[PastPool]) -> list[PastPool]:
-        """Returns the rows that still describe their pool. A newer release has replaced the others,
-        so a queue that only they served must not start workers of the pool."""
+        """Adds the departed workers that still describe their pool, and returns their rows. A newer
+        release has replaced the others, so a queue that only they served must not start workers of
+        the pool."""
         owned = [(self.owner(pool_of(row.spec)), row) for row in rows]
         last_ms = {owner: row.left_ms for owner, row in owned}  # rows are in order of departure
         current = [
