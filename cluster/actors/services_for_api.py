@@ -158,8 +158,10 @@ class Sink(Protocol):
 
 
 class CellHooks(Protocol):
-    """What the API asks of `cluster.cells.node_integration.CellRuntime`, which documents the
-    methods. The types are those of the API, which this layer does not know."""
+    """The interface through which the HTTP API routes requests between cells. It is implemented and
+    documented by `cluster.cells.node_integration.CellRuntime`. The API's types appear as `Any`,
+    because this layer cannot import them.
+    """
 
     @property
     def is_ready(self) -> bool: ...

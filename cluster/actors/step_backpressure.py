@@ -40,7 +40,9 @@ ADVICE = "Room returns when functions finish or are cancelled, or when dead lett
 
 
 class Permit(NamedTuple):
-    """A function's permission to continue: its record count, and when that count last changed."""
+    """A durable function's permission to keep saving steps while space for step results is short.
+    It holds the function's record count and when that last changed, so that an idle permit expires.
+    """
 
     records: int
     since_ms: int
@@ -64,12 +66,15 @@ class StepCapacity:
         return max(in_memory / table.BYTES_MAX, size / self._limit_bytes)
 
     def fill(self, tenant: str | None = None) -> float:
-        """Return `limit_fill`, or a higher fraction if the disk is short of space."""
+        """Return how full the space for step results is: `limit_fill`, or more if the disk is short
+        of space.
+        """
         return max(self._disk_fill(), self.limit_fill(tenant))
 
     def limit_fill(self, tenant: str | None = None) -> float:
-        """Return the fraction of its limit that a tenant uses (by default, the fullest tenant). A
-        tenant's limit is SHARE times the space that is still free."""
+        """Return the fraction of its space for step results that a tenant uses (by default, the
+        fullest tenant). A tenant's limit is SHARE times the space that is still free.
+        """
         functions = self._state().tables.functions
         sizes, large = functions.bytes_of, functions.large
         fills = (
@@ -96,7 +101,9 @@ class StepCapacity:
 
     @property
     def is_below_watermarks(self) -> bool:
-        """A quick check that no tenant can have reached a mark."""
+        """Whether step results use so little space that no durable function of any tenant must
+        wait.
+        """
         functions = self._state().tables.functions
         used = self.fraction_used(functions.size_bytes, functions.large.total)
         return max(used + used / SHARE, self._disk_fill()) < NEW_FUNCTIONS_MARK
@@ -122,9 +129,11 @@ class StepCapacity:
         return min(max(waiting / ATTEMPTS_PER_SECOND, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
 
     def _may_have_turn(self, row: Function) -> bool:
-        """Return whether the function is eligible for a turn. Turns may exceed the setting by
-        TURN_BYTES, and must stay TURN_BYTES below the state machine's limits. A function that fills
-        the space by itself gets no turn."""
+        """Return whether a durable function may be one of the few that continue (get a turn) when
+        space for step results is nearly full. Turns may exceed the setting by TURN_BYTES, and must
+        stay TURN_BYTES below the state machine's limits. A function that fills the space by itself
+        gets no turn.
+        """
         state = self._state()
         functions, large = state.tables.functions, state.tables.functions.large
         if not row.records or row.size + row.size // SHARE >= ALL_STEPS_MARK * self._limit_bytes:
@@ -139,8 +148,9 @@ class StepCapacity:
         )
 
     def _has_turn(self, row: Function, takes_turn: bool) -> bool:
-        """Return whether the function has a turn. It keeps the turn until it ends or stops saving
-        steps."""
+        """Return whether a durable function is one of the few that may continue while the others
+        wait for space. It keeps this turn until it ends or stops saving steps.
+        """
         state = self._state()
         permits = self._permits.setdefault(row.tenant, {})
         for job_id, turn in [*permits.items()]:

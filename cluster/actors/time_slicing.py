@@ -15,7 +15,9 @@ SLICE_STEPS = 64  # Also ends a slice when the clock stands still, as in simulat
 
 
 class Slices:
-    """Tracks one computation. `step` yields to the event loop when the time slice is used up."""
+    """Lets one long computation share the event loop. The computation calls `step` often, which
+    yields to other tasks when the time slice is used up.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

@@ -47,7 +47,7 @@ class _PartialSuccess(msgspec.Struct):
 
 
 class _ExportResponse(msgspec.Struct):
-    """An ExportTraceServiceResponse."""
+    """The collector's response to a batch of spans (OTLP's ExportTraceServiceResponse)."""
 
     partial_success: _PartialSuccess | None = msgspec.field(default=None, name="partialSuccess")
 

@@ -38,7 +38,9 @@ DEVIATIONS = 3  # Failures within this many standard deviations of the usual num
 
 
 class Baseline(NamedTuple):
-    """The usual outcomes of one subject. The run times are those of completed jobs."""
+    """The usual failure rate and run times of a queue, a task or all jobs, with which anomaly
+    alerts compare recent jobs. The run times are those of completed jobs.
+    """
 
     completed: int = 0
     failed: int = 0
@@ -76,8 +78,9 @@ class Baseline(NamedTuple):
 
 
 def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
-    """Read whole days up to the start of yesterday, and from there whole hours that ended at least
-    an hour ago."""
+    """Read the history's job totals for the baselines: daily totals up to the start of yesterday,
+    and from there the totals of whole hours that ended at least an hour ago.
+    """
     yesterday_ms = now_ms - now_ms % DAY_MS - DAY_MS
     return [
         *stored(store.db, DAY_MS, now_ms - DAYS * DAY_MS, "task", before_ms=yesterday_ms),
@@ -86,7 +89,7 @@ def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
 
 
 def baselines_of(buckets: Iterable[EncodedTotals]) -> dict[Subject, Baseline]:
-    """Add up the totals of these buckets by subject."""
+    """Compute the baseline of each queue, each task and all jobs from daily and hourly totals."""
     lanes = defaultdict[tuple[str, str, str], Total](Total)
     for bucket in buckets:
         for (queue, task, status), total in bucket.sums():

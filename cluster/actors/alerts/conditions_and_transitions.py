@@ -14,7 +14,9 @@ SCOPES = ("queue", "task", "schedule", "checkin")
 
 
 def describe_scope(scope: str) -> str:
-    """Return the scope's name for messages. A tenant's task is shown as plain "task"."""
+    """Return the word that messages use for the kind of thing that an alert watches, such as
+    "queue". A tenant's task is shown as plain "task".
+    """
     return "task" if scope == TENANT_TASK else scope
 
 

@@ -55,7 +55,9 @@ FULL_FOR_ALL, FULL_FOR_TENANT = 500, 800
 
 
 class Ranking:
-    """The measured value of each subject, sorted by value. Subjects without a value are omitted."""
+    """Sorts subjects, such as queues, by their measured value, to find those that have reached an
+    alert's threshold quickly. Subjects without a value are omitted.
+    """
 
     def __init__(self, values: dict[str, float]) -> None:
         self._values = values
@@ -236,7 +238,9 @@ class AlertWatch(Actor):
         return max(min(FULL_FOR_TENANT - len(table), OF_TENANT_MAX - taken), guaranteed)
 
     def _evaluate(self, alert: Alert, subject: str, measures: Measures) -> list[PlannedTransition]:
-        """Return the transition that is due for this subject, as a list of at most one."""
+        """Measure one subject of an alert, such as a queue, and return the state change that its
+        incident needs, as a list of at most one.
+        """
         incident = self._raft.state.tables.incidents.find(alert.name, subject)
         if not is_about(alert, subject):
             return [

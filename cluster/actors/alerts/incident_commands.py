@@ -47,7 +47,7 @@ _encode = msgspec.json.encode
 
 
 class PlannedTransition(NamedTuple):
-    """A planned transition of one incident."""
+    """A state change of one alert incident, such as firing or resolving, before it is proposed."""
 
     subject: str
     incident: Incident | None
@@ -147,8 +147,9 @@ def _to_announce(state: State, transitions: Sequence[PlannedTransition]) -> list
 
 
 def _with_others(state: State, turn: PlannedTransition) -> str:
-    """Return the suffix for the resolution of an incident that was announced together with
-    others."""
+    """Return the text that ends a resolution message and counts the other incidents that were
+    announced in the same notification, or "" if there are none.
+    """
     row = turn.incident
     if turn.to != "over" or row is None or not row.key:
         return ""

@@ -151,9 +151,12 @@ class Measures:
         )
 
     def _workers_lost(self, alert: Alert, subject: str) -> Reading:
-        """Measure the largest share of the workers of one moment in the window that has been lost
-        since. Replacements therefore do not hide a loss, and a worker that crashes again and again
-        counts once."""
+        """Measure the fraction of workers that were lost during the alert's window.
+
+        At the time of each loss, compute which fraction of the workers of that time has been lost
+        since, and take the largest. Replacements therefore do not hide a loss, and a worker that
+        crashes again and again counts once.
+        """
 
         def is_watched(queues: tuple[str, ...], tasks: tuple[str, ...]) -> bool:
             if alert.scope == "queue":
@@ -292,7 +295,9 @@ class Measures:
 
 
 def note_step_ms(alert: Alert) -> int:
-    """Return how far the replicated time of the last success may lag behind the real one."""
+    """Return the minimum interval between two log records of an alert's last successful job. The
+    recorded time may lag behind the real last success by this much.
+    """
     return max(round(alert.limit * 1000 * NOTE_PART), NOTE_MIN_MS)
 
 

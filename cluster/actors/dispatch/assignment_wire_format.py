@@ -24,8 +24,9 @@ HOMOGENEOUS_MIN = 4  # Smaller groups are not worth a header.
 
 
 class Assigned:
-    """Newly assigned jobs. They are live rows of the state, so read them before the next entry is
-    applied."""
+    """Converts jobs that were just assigned to a worker into the form in which they are sent. The
+    jobs are live rows of the state, so convert them before the next entry is applied.
+    """
 
     def __init__(
         self,
@@ -67,7 +68,9 @@ class Assigned:
         return columns, rows
 
     def _may_be_special(self) -> bool:
-        """Return whether any job may need its own row. This is one check for the whole batch."""
+        """Return whether any job may have data, such as a checkpoint or saved steps, that prevents
+        sending it in columns. This is one check for the whole batch.
+        """
         if self._have_extras:
             return True
         saved: list[Mapping[int, object]] = []
@@ -103,7 +106,7 @@ class Assigned:
 
 
 class AssignedTogether(Assigned):
-    """Newly assigned jobs that the job storage can provide as columns, without rows."""
+    """Converts newly assigned jobs that are already stored as columns, and avoids building rows."""
 
     def __init__(self, started: StartedJobs) -> None:
         super().__init__([])

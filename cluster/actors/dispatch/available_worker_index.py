@@ -53,8 +53,9 @@ Place = tuple[int, int, "Pool"]
 
 
 class Group:
-    """Pools that share a queue and offer the same tasks. `free` counts their workers with
-    credit."""
+    """An index of the worker pools that share a queue and offer the same tasks, ordered by credit.
+    `free` counts their workers with credit.
+    """
 
     def __init__(self, tasks: frozenset[str], is_last: bool, is_preemptible: bool) -> None:
         self.tasks = tasks
@@ -91,7 +92,9 @@ class Group:
             heapify(self._places)
 
     def worker_with_most_credit(self, wanted: int) -> list[Place]:
-        """Return the entries of the `wanted` pools whose best workers have the most credit."""
+        """Return the heap entries of up to `wanted` pools, those whose best worker has the most
+        credit.
+        """
         places, known = self._places, self._known
         found: list[Place] = []
         while places and len(found) < wanted:
@@ -168,19 +171,21 @@ class PoolIndex:
             self._serving.pop((queue, name), None)
 
     def freed(self, pool: Pool, credit: int) -> None:
-        """Record that one more worker of the pool has credit, in the amount of `credit`."""
+        """Record that a worker with `credit` was added to the pool's available workers."""
         for group in pool.groups:
             group.free += 1
             group.raise_credit(pool, credit)
         self._freed[pool] = None
 
     def filled(self, pool: Pool) -> None:
-        """Record that one worker fewer of the pool has credit."""
+        """Record that a worker was removed from the pool's available workers."""
         for group in pool.groups:
             group.free -= 1
 
     def serving(self, lane: LaneKey) -> list[Group]:
-        """Return the groups that serve this lane. No pool is in more than one of them."""
+        """Return the groups of worker pools that offer this lane's queue and task. No pool is in
+        more than one of them.
+        """
         found = self._serving.get(lane)
         if found is None:
             if len(self._serving) >= LANES_KNOWN_MAX:
@@ -298,7 +303,7 @@ class Pool:
                 self.many.filled(self)
 
     def join(self, more: int) -> None:
-        """Add `more`, which is 1 or -1, to the number of members."""
+        """Update the pool's worker count when a worker joins (`more` is 1) or leaves (-1)."""
         self.members += more
         for group in self.groups:
             group.members += more
@@ -336,7 +341,9 @@ class Pool:
         return self._served
 
     def discard_cached_lanes(self) -> None:
-        """Discard the cached lanes, because the set of workers has changed how they are ordered."""
+        """Discard the cached result of `served`, because a change in the worker pools affects how
+        it is built.
+        """
         self._served = None
 
 
@@ -453,7 +460,10 @@ class Capacity:
         return _most_free(free)[0] if able else None
 
     def overtake_window_ms(self, lane: tuple[str, str], priority: float) -> int:
-        """Return how long this lane's jobs let newer jobs overtake them on preemptible workers."""
+        """Return how long a preemptible (spot) worker passes over this lane's jobs in favour of
+        newer jobs, because a stable worker may soon be free. Return 0 if no stable worker serves
+        the lane.
+        """
         if all(pool.is_preemptible for pool in self._pools_serving(lane)):
             return 0
         return self.preemption_costs.overtake_window_ms(lane, priority)

@@ -19,7 +19,9 @@ LIMITED_AT_ONCE = 1_000  # Jobs per pass while limits must be checked for each.
 
 
 class _WorkerPass:
-    """One pass over the workers with credit. Each worker gets at most one share."""
+    """Hands out ready jobs in one pass over the workers with credit. Each worker gets at most one
+    batch of jobs (a `Share`).
+    """
 
     def __init__(
         self, capacity: Capacity, ready: ReadyQueues, shares_max: int, *, is_last: bool = False
@@ -70,8 +72,8 @@ class _WorkerPass:
         return shares
 
     def _takers(self, place: int, below: int, jobs_max: int, takers_max: int) -> list[Recipient]:
-        """Choose a pool's next workers, while their credit is at least `below`, the best of other
-        pools.
+        """Choose the next workers of a pool that get jobs, and how many each gets. Stop when their
+        credit falls under `below`, the highest credit in the other pools.
 
         If a worker's share spans several lanes, stop after that worker, because each lane's
         remainder is known only after it has taken its jobs.
@@ -105,7 +107,7 @@ class _WorkerPass:
         return takers
 
     def _share(self, lane: AnyLane, waits: int) -> int:
-        """Return the next worker's even share of the `waits` jobs in a lane."""
+        """Return how many of a lane's `waits` ready jobs the next worker gets in an even split."""
         free = self._sharers.get(lane)
         free = free or self._capacity.free_among(lane, is_last=self._is_last)
         self._sharers[lane] = free - 1
@@ -137,8 +139,10 @@ def _reduce_evenly(takers: list[Recipient], count: int) -> list[Recipient]:
 def divide_jobs(
     capacity: Capacity, ready: ReadyQueues, jobs_max: int, shares_max: int
 ) -> list[Share]:
-    """Run one pass, and serve the workers with the most credit first. A share has at most
-    `jobs_max` jobs. An empty result means that no worker can take any waiting job."""
+    """Divide ready jobs among the workers, most credit first, and return each worker's share. A
+    share has at most `jobs_max` jobs. An empty result means that no worker can take any waiting
+    job.
+    """
     shares = _WorkerPass(capacity, ready, shares_max).shares(jobs_max)
     if not shares and capacity.has_last:
         shares = _WorkerPass(capacity, ready, shares_max, is_last=True).shares(jobs_max)

@@ -101,8 +101,9 @@ class Placement:
 
     @property
     def is_short(self) -> bool:
-        """Whether resources were freed that a parked lane may need. A worker's credit returns
-        before its resources do, so this needs its own wake-up."""
+        """Whether workers have freed resources that waiting jobs may need. A worker's credit
+        returns before its resources do, so the dispatcher needs a separate wake-up for this.
+        """
         return len(self._resting) > 0 and bool(self._tables.job_keys.reservations.freed)
 
     @property
@@ -116,21 +117,26 @@ class Placement:
         self.pause()
 
     def pause(self) -> None:
-        """Stop tracking changes. The next pass starts from scratch."""
+        """Stop tracking changes to lanes and workers, and drop the worker reservations. The next
+        placement pass starts from scratch.
+        """
         self._reserved_workers.forget()
         self._ready.placed_news = self._registry.capacity.news = None
         self._tables.job_keys.reservations.freed = None
 
     def clear_in_flight(self, job_ids: Iterable[int]) -> None:
-        """Drop the in-flight records of these jobs, whose outcome the state now shows."""
+        """Stop counting these jobs' resources as in flight, because the replicated state now shows
+        whether the jobs were assigned.
+        """
         for job_id in job_ids if self._given else ():
             if (given := self._given.pop(job_id, None)) is not None:
                 self._in_flight.reserve(*given, -1)
                 self._changed.add(given[0])
 
     def place_jobs(self, jobs_max: int) -> list[Share]:
-        """Run one pass. If it returns no share and `has_more_work` is False, no job can be
-        placed."""
+        """Match ready jobs that require labels or resources to workers, and return each worker's
+        share. If there is no share and `has_more_work` is False, no job can be placed.
+        """
         self._budget, self.has_more_work = CHECKS_AT_ONCE, False
         self._failed.clear()
         self._collect_changes()
@@ -208,7 +214,9 @@ class Placement:
                     among[session] = None
 
     def _first(self) -> Iterator[tuple[HeadKey, KeyedLane, CandidateSessions]]:
-        """Yield the awake lanes that can start a job now, each with its first job's sort key."""
+        """Yield the lanes that are not parked and can start a job now, each with its first job's
+        sort key and its candidate workers.
+        """
         held_from = self._ready.held_from_priority or HELD_BY_NOBODY
         # In an overload, held-back lanes stay awake and must not use up the budget.
         left = LANES_AT_ONCE if held_from == HELD_BY_NOBODY else COUNT_MAX
@@ -419,8 +427,9 @@ class Placement:
         return taken
 
     def _first_plain(self, plain: LaneHeaps, lane: KeyedLane) -> Place | None:
-        """Return the first plain job that may start. Priorities count only within the lane's
-        tenant, or within its queue if queues have weights."""
+        """Return the heap entry of the first job without worker requirements that may start.
+        Priorities count only within the lane's tenant, or within its queue if queues have weights.
+        """
         room, fair_share = self._ready.headroom, self._ready.fair_share
         group = fair_share.group_of(lane.queue) if fair_share is not None else ALL
         if not plain.has_group(group):
@@ -432,7 +441,9 @@ class Placement:
         return first
 
     def _fits_elsewhere(self, plain: AnyLane, suitable: Container[Session]) -> bool:
-        """Return whether other workers than these have free slots for all jobs of a plain lane."""
+        """Return whether all jobs of `plain`, a lane without requirements, fit into the free slots
+        of workers that are not in `suitable`.
+        """
         left = self._ready.waits(plain)
         for session in self._registry.capacity.free_for(*plain.key):
             self._budget -= 1
@@ -445,8 +456,9 @@ class Placement:
     def _serve_by_key(
         self, lane: KeyedLane, wants: Wants, able: list[Session], jobs_max: int
     ) -> list[Share]:
-        """Assign a sticky queue's jobs. Among equally preferred workers, each job goes to its key's
-        home."""
+        """Assign the jobs of a queue with sticky routing. Among equally preferred workers, each job
+        goes to the one that is nearest to its key on the hash ring.
+        """
         ring, given = Ring(), dict[Session, list[Job]]()
         score_of, _ = self._scoring(lane, wants)
         scores = {session: score_of(session) for session in able}
@@ -471,7 +483,7 @@ class Placement:
         return [Share(session, jobs) for session, jobs in given.items()]
 
     def _jobs_that_fit(self, session: Session, wants: Wants) -> int:
-        """Return how many such jobs fit into the worker's free resources."""
+        """Return how many jobs with these requirements fit into the worker's free resources."""
         if not wants.resources:
             return COUNT_MAX
         worker_id = session.worker_id
@@ -569,15 +581,19 @@ MISSES_MAX, AGAIN_MS = 3, 10_000  # After MISSES_MAX failed reservations, pause 
 
 
 class Reservation(NamedTuple):
-    """A reservation: the lane that it is for, and the latest time at which the worker is free."""
+    """A worker's reservation for a job that needs many resources: the job's lane, and the latest
+    time at which the worker is free.
+    """
 
     lane: KeyedLane
     free_ms: int
 
 
 class ReservedWorkers:
-    """The current reservations. `opens_ms` is when the next lane qualifies for one, or 0. `freed`
-    holds the workers whose reservation has ended."""
+    """Reserves workers for jobs that need many resources, so that small jobs cannot starve them.
+    `opens_ms` is when the next lane qualifies for a reservation, or 0. `freed` holds the workers
+    whose reservation has ended.
+    """
 
     def __init__(
         self, raft: RaftState, registry: WorkerRegistry, may_start: Callable[[KeyedLane], bool]

@@ -53,7 +53,9 @@ class SuspectReservation:
 
 
 class Quarantine:
-    """Tracks suspects and their trials. `opens_ms` is when a trial needs its next check, or 0."""
+    """Runs each job that may be crashing workers (a suspect) in a trial: alone on a reserved
+    worker. `opens_ms` is when a trial needs its next check, or 0.
+    """
 
     def __init__(
         self, raft: RaftState, registry: WorkerRegistry, ready: ReadyQueues, placement: Placement
@@ -77,7 +79,9 @@ class Quarantine:
 
     @property
     def is_trying(self) -> bool:
-        """Whether a trial is in progress, so that the dispatcher must wake when a job ends."""
+        """Whether a worker is reserved for a suspect, so that the dispatcher must wake when a job
+        ends.
+        """
         return bool(self._trials)
 
     @property
@@ -107,15 +111,19 @@ class Quarantine:
         self._returned.extend(single_jobs(entries))
 
     def _find_suspects(self) -> None:
-        """Find the suspects in the next batch of returned jobs. A worker may leave 100,000."""
+        """Check the next batch of lost workers' jobs for those that may have caused the crash. One
+        worker may leave 100,000 jobs.
+        """
         for _ in range(min(len(self._returned), SCANNED_AT_ONCE)):
             job = self._returned.popleft()
             if job.extra is not None and is_suspect(job):
                 self._waiting[job.id] = job
 
     def separate_suspects(self, shares: list[Share]) -> list[Share]:
-        """Remove the shares that contain suspects, and requeue their other jobs. If such a worker
-        is empty, reserve it for the suspect."""
+        """Return the planned assignments (shares) that contain no job suspected of crashing
+        workers. Hold the suspects back, and requeue the other jobs of their shares. If such a
+        share's worker is idle, reserve it for the suspect.
+        """
         if not self._raft.state.totals.lost_workers:
             return shares
         others = []
@@ -139,7 +147,7 @@ class Quarantine:
         return others
 
     def clear_in_flight(self, job_ids: Sequence[int]) -> None:
-        """Record that the state now shows the outcome of these assignments."""
+        """Record that the state now shows whether the suspects among these jobs were assigned."""
         if self._trials:
             ids = {*job_ids}
             for trial in self._trials.values():
@@ -152,7 +160,9 @@ class Quarantine:
         return is_suspect(job)
 
     def start_trials(self) -> list[Share]:
-        """Update the trials, and return the suspects that start now."""
+        """Release the workers whose trial of a suspected poison job is over, reserve workers for
+        waiting suspects, and return the assignments of the suspects that start now.
+        """
         self.opens_ms = 0
         if self._returned:
             self._find_suspects()
@@ -245,8 +255,9 @@ class Quarantine:
         self._registry.follow_offer(session)
 
     def _try_start_trial(self, session: Session, trial: SuspectReservation) -> bool:
-        """Start the trial if no other job on the worker could crash it. Return whether it
-        started."""
+        """Start a suspect on its reserved worker if no other job there could crash the worker.
+        Return whether it started.
+        """
         state, job, now_ms = self._raft.state, trial.job, self._raft.now_ms
         seen_ms = self._seen_ms(session)
         running = self._runs_at(session)
@@ -278,8 +289,9 @@ class Quarantine:
         return self._registry.last_seen_ms(session.worker_id) or 0
 
     def _is_harmless(self, session: Session, job: Job) -> bool:
-        """Return whether the attempt ended without losing its worker, or has outlasted its earlier
-        ones."""
+        """Return whether a suspect has proved that it does not crash workers: its attempt ended
+        without losing the worker, or has run longer than its lost attempts.
+        """
         if self._raft.state.tables.jobs.row(job.id) is job:
             seen_ms = self._seen_ms(session)
             return job.state == lifecycle.RUNNING and not could_explain(job, seen_ms)

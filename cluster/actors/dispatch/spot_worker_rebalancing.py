@@ -63,8 +63,10 @@ class PreemptionCosts:
         return prefers_preemptible(cost.height)
 
     def prefer_placed(self, job: Job, wants: Wants) -> bool | None:
-        """Do what `prefer_new` does, for a waiting job with requirements. If the job itself names
-        the preemptible label, that takes precedence."""
+        """Return whether a waiting job with worker requirements should prefer preemptible workers,
+        or None for no preference. If the job itself names the preemptible label, that takes
+        precedence.
+        """
         self.reload_if_due()
         if (PREEMPTIBLE, "false") in wants.prefers:
             return False  # Stable workers lack the label, so label matching would not find them.
@@ -171,8 +173,9 @@ class PreemptibleRebalancer:
         return True
 
     def _swap(self, given: _CostedAssignment, others: deque[_CostedAssignment]) -> None:
-        """Swap the job with the one in `others` that has the lowest stake, if both workers can run
-        both."""
+        """Swap workers between a job on a preemptible worker and the job in `others` that would
+        lose least by preemption, if both workers can run both jobs.
+        """
         for place, other in enumerate(islice(others, CHANGES_TRIED)):
             if other.cost >= given.cost:
                 return

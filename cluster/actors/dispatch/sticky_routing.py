@@ -101,8 +101,10 @@ class Affinity:
     def _overtake(
         self, lane: LaneKey, away: list[tuple[PreferredSessions, Job]]
     ) -> Iterator[tuple[Session, Job]]:
-        """Yield waiting jobs whose home has a free slot. Each replaces a job in `away`, which goes
-        back to the queue to wait for its own home."""
+        """Yield waiting jobs whose home worker (the worker for their key) has a free slot. Each
+        replaces a job in `away`, whose home is full and which goes back to the queue to wait for
+        it.
+        """
         now_ms, passed = self._raft.now_ms, self._passed
         while passed and now_ms - passed[first := next(iter(passed))] > PASSED_KEPT_MS:
             del passed[first]
@@ -131,8 +133,9 @@ class Affinity:
         self._requeue([*reversed(waiting), *back])
 
     def _take_overtakers(self, lane: LaneKey, patient: list[int]) -> Iterator[Job]:
-        """Take further jobs from the lane while `patient` still lists jobs that can be
-        overtaken."""
+        """Take further jobs from the lane, as candidates to start ahead of jobs whose home worker
+        is full. Stop when `patient`, the list of jobs that may still be overtaken, is empty.
+        """
         members, _ = self._registry.capacity.serving(*lane)
         left = min(SEEN_PER_WORKER * members, SEEN_MAX)
         while patient and left > 0:

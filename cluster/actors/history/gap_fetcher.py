@@ -113,7 +113,7 @@ class Fetcher(Actor):
         return self._raft.consensus.cluster_id
 
     def seal(self) -> TransferCodec:
-        """Return the seal with which both sender and receiver protect this cluster's chunks."""
+        """Return the codec that adds and verifies the digest of transferred history chunks."""
         return TransferCodec(self.cluster_id, self._secret)
 
     async def held_by(self, peer: PeerStatus) -> MemberHistory:
@@ -128,7 +128,7 @@ class Fetcher(Actor):
         return held
 
     def known_to_lack(self, member_id: str) -> list[tuple[int, int]]:
-        """Return the gaps that a member last reported, or none if any member has left since.
+        """Return the history gaps that a member last reported, or [] if any member has left since.
 
         While no member has left, anything that it fetched later is still available from its
         source.

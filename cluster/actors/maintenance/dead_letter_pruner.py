@@ -181,8 +181,9 @@ PURGED_AT_ONCE = 5_000
 
 
 class DeadStepPruner(Actor):
-    """The actor that purges dead letters to free space for step results. It checks when jobs start,
-    which waiting functions do repeatedly."""
+    """The actor that purges dead letters when space for durable functions' step results runs short.
+    It checks whenever jobs start, because functions that wait for space are restarted repeatedly.
+    """
 
     name = "dead-steps"
 

@@ -279,7 +279,9 @@ class Sealer:
         return replace(command, steps=tuple(map(self._step, command.steps)))
 
     def _mark(self, command: MarkStep) -> MarkStep:
-        """Encrypt the output of a marked step as if its job had returned it."""
+        """Encrypt the output that a user gives when marking a workflow step as completed, as if the
+        step's job had returned it.
+        """
         flow = self._tables.workflows.by_id.get(command.workflow_id)
         plans = () if flow is None or not command.output else flow.plans
         place = next((n for n, plan in enumerate(plans) if plan.id == command.step), None)

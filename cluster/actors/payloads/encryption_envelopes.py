@@ -77,7 +77,9 @@ class Envelopes:
             return self.value(text)
 
     def parts(self, texts: Sequence[bytes]) -> tuple[bytes, ...]:
-        """Encrypt a payload that is put together from parts."""
+        """Encrypt the literal parts of a payload template separately, so that the state machine can
+        insert other jobs' outputs between them.
+        """
         if len(texts) == 1:
             return (self.value(texts[0]),)
         if all(map(_NEEDS_NONE.fullmatch, texts)):

@@ -84,8 +84,9 @@ class Replanner(Actor):
         return Basis.of(self._releases, {row.name: row.version for row in rows})
 
     def _change(self) -> Change | None:
-        """Return how calendars and libraries differ from the plans' basis, or None if they do
-        not."""
+        """Return which calendars and time zone or cron libraries have changed since the schedules'
+        fire times were computed, or None if none has.
+        """
         known = self._raft.state.releases
         basis = self._basis()
         return None if known == basis.text else Change.between(Basis.read(known), basis)

@@ -351,8 +351,9 @@ class ClockWatch(Actor):
         )
 
     def accept(self) -> bool:
-        """Accept the wall clock on an operator's request. Return False if it was not being
-        refused."""
+        """Start trusting a wall clock that was refused as wrong, on an operator's request. Return
+        False if it was not being refused.
+        """
         accepted = self._clock.accept()
         self._log_changes()
         return accepted

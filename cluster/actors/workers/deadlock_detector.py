@@ -92,15 +92,17 @@ class DeadlockSearch:
         return []
 
     def _detects_itself(self, after: Sequence[WaitTarget]) -> bool:
-        """Return whether the awaited workflow's job has started, and so detects the cycle
-        itself."""
+        """Return whether the cycle leads through a workflow step to a running job, which will
+        detect the deadlock itself.
+        """
         job_id, step = after if len(after) > 1 else (0, 0)
         job = self._tables.jobs.get(job_id) if isinstance(job_id, int) else None
         return isinstance(step, StepJobs) and job is not None and job.state == lifecycle.RUNNING
 
     def _stuck(self, waiter: int, wanted: Awaited) -> dict[WaitTarget, Needs]:
-        """Return the nodes that could never proceed if `waiter` waited only for `wanted`, each with
-        its needs."""
+        """Return the nodes of the wait-for graph that could never proceed if the job `waiter`
+        waited only for `wanted`, each with what it waits for.
+        """
         needs: dict[WaitTarget, Needs] = {waiter: [[wanted]]}
         # The number of each node's needs that are not yet known to be met.
         lacks = Counter[WaitTarget]({waiter: 1})
@@ -175,8 +177,9 @@ class DeadlockSearch:
         return self._gates(job) if job.state == lifecycle.READY else NOT_BLOCKED
 
     def _called(self, job: Job) -> Needs:
-        """Return the needs of a suspended durable function: any one of the jobs that it called.
-        Return NOT_BLOCKED if something else, such as a timer, can resume it."""
+        """Return what a suspended durable function waits for: any one of the jobs that it called.
+        Return NOT_BLOCKED if something else, such as a timer, can resume it.
+        """
         functions = self._tables.functions
         row = functions.find(job.id) if functions.is_away(job.id, job.attempt) else None
         called = [wait.awaited_job for wait in row.waits] if row is not None else []
@@ -184,7 +187,7 @@ class DeadlockSearch:
         return [called] if called and all(called) and not sleeps else NOT_BLOCKED
 
     def _gates(self, job: Job) -> Needs:
-        """Return the needs of a ready job: a slot, and capacity at each gate that blocks it."""
+        """Return what a ready job waits for: a slot, and capacity at each gate that blocks it."""
         cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id)
         if cache_key not in self._gate_cache:
             view = views.job(self._state, job.id)
@@ -194,8 +197,9 @@ class DeadlockSearch:
         return self._gate_cache[cache_key]
 
     def _steps(self, row: Workflow) -> Needs:
-        """Return the needs of a workflow, which can proceed if any running step can. A step that
-        waits for an event is never stuck."""
+        """Return what a workflow waits for: any one of its running steps. A step that waits for an
+        event is never stuck.
+        """
         steps = list[StepJobs]()
         for step, plan in zip(row.steps, row.plans, strict=True):
             if step.state == lifecycle.RUNNING and plan.wait is not None:
@@ -255,8 +259,9 @@ class DeadlockSearch:
         )
 
     def _one_of(self, waiting: Sequence[int]) -> Needs:
-        """Return a need for any one of these waiting jobs. As a shortcut, return NOT_BLOCKED if one
-        of them waits for a job that is making progress."""
+        """Return a wait that ends when any one of these waiting jobs ends. As a shortcut, return
+        NOT_BLOCKED if one of them waits for a job that is making progress.
+        """
         jobs, awaited = self._tables.jobs, self._awaited
         for thing in chain.from_iterable(awaited.get(job_id, ()) for job_id in waiting):
             job = jobs.get(thing) if isinstance(thing, int) and thing not in awaited else None

@@ -89,8 +89,10 @@ class WaitingTakers:
                 yield ExhaustedResource(kind, name, takers)
 
     def of_resources(self) -> Iterator[ExhaustedResource]:
-        """Yield the holders of the job's resources, unless a holder on any suitable worker is not
-        waiting."""
+        """Yield the waiting jobs that hold the worker resources that this job needs. Yield nothing
+        if a holder on any suitable worker is not waiting, because that holder will release its
+        share.
+        """
         tables = self._state.tables
         wants, found = tables.job_keys.wants(self._job.id), list[int]()
         if wants is None:

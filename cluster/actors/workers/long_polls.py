@@ -69,7 +69,7 @@ class PollSink:
         """Do nothing, because the next heartbeat response tells the worker to drain."""
 
     def note_activity(self) -> None:
-        """Does nothing, as nothing here waits for heartbeats."""
+        """Do nothing, because a polling worker has no connection that could time out."""
 
     def close_moved(self, leader_http: str | None) -> None:
         self.moved = True

@@ -544,9 +544,10 @@ class Outages:
         self.jobs: dict[int, int] = {}  # The job count of each recently lost worker.
 
     def record_loss(self, session: Session, sessions: Iterable[Session], jobs: int) -> bool:
-        """Record a lost worker that had `jobs` jobs, and return whether those jobs are blameless.
-        They are if other workers were lost at the same time, or if the guilty job was already
-        failed."""
+        """Record a lost worker that had `jobs` jobs, and return whether the loss must not count
+        against those jobs. That is so if other workers were lost at the same time, or if the job
+        that blocked the worker was already failed.
+        """
         self.jobs[session.worker_id] = jobs + session.has_culprit
         if len(self.jobs) > LOST_WORKERS_REMEMBERED:
             del self.jobs[next(iter(self.jobs))]

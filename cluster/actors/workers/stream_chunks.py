@@ -48,9 +48,12 @@ _encode = msgspec.json.encode
 
 
 class Part(Struct):
-    """Consecutive chunks of one step. If `restarts` is set, the part has no chunks and marks that
-    the step starts again. Readers are not told of a restart whose `step` is None. The first
-    restart of an attempt also voids the `interrupted` steps of the attempt before."""
+    """A run of consecutive output chunks that one step of a job has streamed to readers.
+
+    If `restarts` is set, the part has no chunks and marks that the step starts again. Readers are
+    not told of a restart whose `step` is None. The first restart of an attempt also voids the
+    `interrupted` steps of the attempt before.
+    """
 
     attempt: int
     first: int
@@ -426,10 +429,11 @@ def check(item: PiecesItem) -> None:
 def interrupted_steps(
     streamed: Mapping[bytes, int], attempt: int, row: Function | None, data_keys: DataKeys | None
 ) -> list[bytes]:
-    """Return the steps that streamed in `attempt`, and have not completed, failed or been cut off.
+    """Return the steps of a durable function that sent output chunks in `attempt`, and have not
+    completed, failed or been cut off.
 
-    `streamed` maps each step to the function's `restarts` at that time. `BeginAgain` and a retry by
-    hand delete records, so a missing record proves nothing for a step from before them.
+    `streamed` maps each step to the function's `restarts` at that time. `BeginAgain` and a manual
+    retry delete records, so a missing record proves nothing for a step from before them.
     """
     restarts, records = (0, ()) if row is None else (row.restarts, row.records)
     ended = {

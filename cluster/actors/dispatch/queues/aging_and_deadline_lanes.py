@@ -60,18 +60,24 @@ class DeadlineQueue:
         return deadline_ms(entry), entry.head() or entry.id, next(self._sequence), entry
 
     def refresh_first(self) -> None:
-        """Sort the first entry again until it has the next job or is stale."""
+        """Reinsert the first entry while its sort key is out of date, until the first entry holds
+        the job that is next by deadline, or is stale.
+        """
         while (first := self._sorted[0])[-1].head() > first[1]:
             self.append(self.popleft())
 
     def end_of_first(self) -> int:
-        """Return the id below which the first entry's jobs precede those of all other entries."""
+        """Return the job id at which to stop taking jobs from the first entry, because another
+        entry is next or this one ends.
+        """
         (due_ms, _, _, entry), *second = self._sorted[:2]
         end: int = second[0][1] if second and second[0][0] == due_ms else entry.end
         return end
 
     def bisect(self, key: HeadKey, rank: Callable[[QueueEntry, int], HeadKey]) -> int:
-        """Count the entries whose `rank`, for the id by which they are sorted, is below `key`."""
+        """Return the position of `key` by binary search. `rank` computes an entry's sort key from
+        the entry and the job id under which it is sorted.
+        """
         return bisect_left(self._sorted, key, key=lambda item: rank(item[-1], item[1]))
 
     def popleft(self) -> QueueEntry:

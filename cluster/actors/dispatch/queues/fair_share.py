@@ -24,7 +24,9 @@ Group = tuple[str, str]  # tenant, and queue if queues have weights
 
 
 def correct(shares: Iterable[Shares], finished: Iterable[Finished]) -> None:
-    """Replace the estimated charges for these finished jobs with their actual run times."""
+    """Correct the fair-share accounts for finished jobs: replace the estimated run times that were
+    charged at their start with the actual ones.
+    """
     charged = [each for each in shares if each.awaits_ends]
     for ran_ms, some in groupby(finished, key=_ran_ms) if charged else ():
         job_ids = [each.job.id for each in some]
@@ -105,8 +107,9 @@ class FairShare:
         return place[0][0], self._queues.turn(group[1]) if group[1] else 0, place[0], group
 
     def _advance(self, first: _First, tenant: str, entry: OfQueue | None) -> None:
-        """Update the heaps after the first group had its turn. `entry` is that group's next
-        entry."""
+        """Reorder the heaps of queues and tenants after jobs were taken from the first fair-share
+        group. `entry` is that group's new heap entry, or None if it has no job that can start.
+        """
         queues = first.queues[tenant]
         _put_first(queues, entry)
         turn = self._tenants.turn(tenant)
@@ -118,7 +121,7 @@ T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class _First(NamedTuple):
-    """Heaps with the first jobs of queues and tenants."""
+    """The heaps that decide who is served next: one of tenants, and one of queues per tenant."""
 
     queues: dict[str, list[OfQueue]]
     tenants: list[tuple[int, OfQueue, str]]

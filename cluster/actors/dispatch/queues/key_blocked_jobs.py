@@ -1,7 +1,8 @@
-"""Parks jobs whose keys are at a limit.
+"""Sets aside (parks) ready jobs that a concurrency or rate limit on one of their keys blocks.
 
-Jobs with the same keys form a `KeyQueue`. A blocked line is parked under the limit that blocks it.
-When that limit has capacity again, its first line is unparked. So blocked jobs cost nothing.
+Jobs with the same keys form a *line* (`KeyQueue`). A blocked line is parked under the limit that
+blocks it. When that limit has capacity again, its first line is unparked. So blocked jobs cost
+nothing.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ turn_numbers = count(1)
 
 
 class KeyQueue(Lane):
-    """A FIFO of jobs with the same keys.
+    """A FIFO (line) of ready jobs that have the same keys, and so wait for the same limits.
 
     Only the heap entry with the line's current `turn` is valid, and 0 means that there is none.
     `counted` estimates how many of its jobs can start.
@@ -49,7 +50,9 @@ HeapEntry = tuple[HeadKey, int, KeyQueue]
 
 
 class BlockedLanes:
-    """The parked lines of all lanes, by the limit that blocks them, the most urgent first."""
+    """Holds the FIFOs (lines) of jobs that a key's limit blocks, until that limit has capacity
+    again. The lines of all lanes are indexed by limit, the most urgent first.
+    """
 
     def __init__(self) -> None:
         self.headroom: Headroom | None = None  # The dispatcher's view of the limits.
@@ -92,7 +95,9 @@ class BlockedLanes:
                 place.is_awaited = False
 
     def pull(self, subject: Subject) -> None:
-        """Unpark the first line that waits for `subject`, if its limit has capacity."""
+        """Return the first FIFO of jobs that the limit `subject` blocks to its lane, if the limit
+        has capacity again.
+        """
         waiting, headroom = self._waiting.get(subject), self.headroom
         if waiting is None:
             return
@@ -111,8 +116,9 @@ class BlockedLanes:
             del self._waiting[subject]
 
     def begin_round(self, now_ms: int) -> None:
-        """Start a round: reset the budget, continue sorting, and unpark lines whose rate limit
-        reopened."""
+        """Start a dispatch round: reset the work budget, continue grouping new jobs by their keys,
+        and unblock the jobs whose rate limit has capacity again.
+        """
         self.now_ms = now_ms
         self.scan_budget = SCANNED_AT_ONCE
         while self.unsorted and self.scan_budget > 0:

@@ -1,8 +1,8 @@
 """The lane for ready jobs with keys, in which a blocked key does not hold up other keys.
 
-Jobs are taken from a FIFO while their keys allow it. A blocked job at the head moves to the line
-for its keys (see `key_blocked_jobs`). In a fair-share queue, all jobs go into lines at once,
-because they do not start in order of age.
+Jobs are taken from a FIFO while their keys' limits allow it. A blocked job at the head moves to a
+*line*, a separate FIFO for the jobs with its keys (see `key_blocked_jobs`). In a fair-share queue,
+all jobs go into lines at once, because they do not start in order of age.
 """
 
 from __future__ import annotations
@@ -72,13 +72,14 @@ class KeyedLane:
         return next((subject.value for subject, _ in line.asks if subject.name == name), "")
 
     def _rank(self, line: KeyQueue, head: HeadKey) -> HeadKey:
-        """Return the line's sort key within this lane."""
+        """Return the sort key that orders a per-key FIFO (line) among the others of this lane."""
         if self._shared is None:
             return head
         return head[0], self._shared[1].turn(self._share_value(line)), head[2]
 
     def _seen(self, rank: HeadKey) -> HeadKey:
-        """Return the lane's sort key among other lanes, given the `rank` of its first line.
+        """Return the sort key that orders this lane among other lanes, given the `rank` of its
+        first per-key FIFO.
 
         A fair-share queue is as old as its oldest job. Its own lanes are ordered by fair-share
         turn.
@@ -99,7 +100,9 @@ class KeyedLane:
         return rank[0], min(ages.values()), rank[1]
 
     def _notify_placement(self) -> None:
-        """Notify placement that this lane's first job may have changed."""
+        """Tell `Placement`, which matches jobs with requirements to workers, that this lane's first
+        job may have changed.
+        """
         if self.wants is not None and self._held.placed_news is not None:
             self._held.placed_news[self] = None
 
@@ -113,7 +116,9 @@ class KeyedLane:
             self._line_up(entry)
 
     def sort(self) -> bool:
-        """Sort the new jobs into lines. Return False if this round's budget ran out first."""
+        """Move the new jobs into one FIFO (line) per set of keys. Return False if this dispatch
+        round's work budget ran out first.
+        """
         while (head := self._new.head()) is not None:
             if self._held.scan_budget <= 0:
                 return False
@@ -159,7 +164,9 @@ class KeyedLane:
             self.queue_up(line)
 
     def queue_up(self, line: KeyQueue) -> bool:
-        """Put the line among the unblocked lines, by its first job. Return False if it is empty."""
+        """Make a per-key FIFO (line) eligible for dispatch, ordered by its first job. Return False
+        if it is empty.
+        """
         head = line.head()
         self._count(line, 0)
         if head is None:
@@ -214,7 +221,9 @@ class KeyedLane:
         return None
 
     def _hold(self, row: KeyRow, entry: QueueEntry, head: HeadKey, room: Headroom) -> None:
-        """Start a line with this entry, and park it under the limit that blocks it."""
+        """Create the FIFO (line) for this entry's keys, and park it until the limit that blocks it
+        has capacity.
+        """
         _, subject, opens_ms = room.under(row.asks)
         if subject is None:
             self._join(row, entry)
@@ -319,7 +328,9 @@ class KeyedLane:
         return room.weight(self._shared[0], share_value) if room is not None and share_value else 1
 
     def _until(self, line: KeyQueue, following: HeapEntry | None) -> int:
-        """Return how many jobs the line can start before it is another line's turn."""
+        """Return how many jobs a per-key FIFO (line) may start before fair sharing serves the next
+        one.
+        """
         assert self._shared is not None
         if following is None or following[0][0] != self._open[0][0][0]:
             return COUNT_MAX
@@ -370,11 +381,15 @@ class KeyedLane:
         return min((due for due in due_times if due is not None), default=None)
 
     def lines(self) -> Iterator[Lane]:
-        """Yield the FIFO of unchecked jobs, and then all lines."""
+        """Yield all FIFOs of the lane: that of jobs whose limits were not checked yet, and then one
+        for each set of keys.
+        """
         return chain((self._new,), self._lines.values())
 
     def before(self, row: KeyRow, job: Job) -> int:
-        """Count the jobs ahead of this one: in its line if it is in one, otherwise in the FIFO."""
+        """Count the jobs ahead of this one in its FIFO, which is that of its keys or that of new
+        jobs.
+        """
         return jobs_before(self._lines[row] if self.is_in_key_line(row, job) else self._new, job)
 
     def is_in_key_line(self, row: KeyRow, job: Job) -> bool:

@@ -71,8 +71,9 @@ class Headroom:
         return bool(demands(self._state().tables, lane))
 
     def has_for_new(self, lane: LaneKey, count: int) -> bool:
-        """Return whether `count` new jobs can start with no fair-share or sticky routing
-        decision."""
+        """Return whether the limits let `count` new jobs of this lane start now. Always False if
+        the queue uses a fair-share key or sticky routing.
+        """
         tables = self._state().tables
         asked = demands(tables, lane)
         limit = tables.limits.queues.get(lane[0])
@@ -227,8 +228,9 @@ class Headroom:
             self._reserve(ids_of(jobs), asked)
 
     def admit(self, lane: LaneKey, job_ids: Sequence[int], apart: Container[KeyRow | None]) -> int:
-        """Reserve capacity for the leading jobs that their keys allow, and return how many that
-        are. Stop at the first job whose keys are in `apart`."""
+        """Reserve capacity for jobs in order, as long as the limits on their keys allow it, and
+        return the number of jobs. Stop at the first job whose keys are in `apart`.
+        """
         tables = self._state().tables
         limits, keyed, given = tables.limits, tables.job_keys.jobs, self._given
         of_lane = demands(tables, lane)

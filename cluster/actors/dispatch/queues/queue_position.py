@@ -111,8 +111,10 @@ class StartRate:
     def turn_ms(
         self, before: int, now_ms: int, due_ms: int, share: float = 1.0
     ) -> tuple[int, int] | None:
-        """Estimate the median and the 90th percentile of the wait behind `before` jobs, which get
-        the fraction `share` of all starts. Return None if there is too little data."""
+        """Estimate how long a job waits behind `before` other jobs, as the median and the 90th
+        percentile. Those jobs get the fraction `share` of the lane's starts. Return None if there
+        is too little data.
+        """
         left = self._decay_factor(now_ms)
         started, time_ms = self._waiting * left, self._waited(now_ms, due_ms)
         if started < KNOWN_MIN:

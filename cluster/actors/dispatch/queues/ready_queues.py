@@ -169,7 +169,7 @@ class LaneTable(dict[LaneKey, T]):
 
 
 class Listener(Protocol):
-    """A subscriber, which finds changed lanes in `news`."""
+    """An object that is notified of lanes whose first job has changed. They are added to `news`."""
 
     news: dict[AnyLane, None]
 
@@ -192,7 +192,9 @@ class LaneListeners:
 
 
 class ReadyQueues:
-    """All lanes. A result of `serve` stays valid until `version` increases."""
+    """Holds all jobs that are ready to be assigned, in lanes by queue and task. A result of `serve`
+    stays valid until `version` increases.
+    """
 
     feeds_on = (
         "jobs_ready", "jobs_assigned", "jobs_withdrawn", "controls_changed", "limits_changed",
@@ -243,8 +245,9 @@ class ReadyQueues:
             self.fair_share = FairShare(headroom)
 
     def begin_round(self, now_ms: int) -> None:
-        """Start a round: add the next batch of new jobs, and unpark jobs whose rate limit
-        reopened."""
+        """Start a dispatch round: add the next batch of new jobs, and unblock the jobs whose rate
+        limit has capacity again.
+        """
         self._add_arrivals()
         if self._held.headroom is not None and self._held.headroom.has_new_tenants():
             self._refresh_limits()
@@ -384,7 +387,9 @@ class ReadyQueues:
         return True
 
     def _lane_for(self, key: tuple[str, str], needs: Needs) -> AnyLane:
-        """Fill it at once: a lane that is still empty may be dropped when the next one is made."""
+        """Return the lane for jobs with these keys and requirements, and create it if needed. Add a
+        job at once: an empty lane may be dropped when the next lane is created.
+        """
         has_keys, wants = needs
         return self._keyed_lane(key, wants) if has_keys else self._lane(key)
 
@@ -408,8 +413,9 @@ class ReadyQueues:
 
     @property
     def placed_news(self) -> dict[KeyedLane, None] | None:
-        """The lanes with requirements that got a job since this was set to {}. None disables
-        tracking."""
+        """The lanes of jobs with worker requirements that have received a job since `Placement`
+        last reset this to {}. None disables tracking.
+        """
         return self._held.placed_news
 
     @placed_news.setter
@@ -422,8 +428,9 @@ class ReadyQueues:
 
     @property
     def has_more_work(self) -> bool:
-        """Whether this round's sorting budget is used up, so that lanes may be hiding startable
-        jobs."""
+        """Whether this dispatch round ran out of its budget for grouping jobs by key, so that the
+        next round may find more jobs that can start.
+        """
         return self._held.scan_budget <= 0
 
     def _keyed_lane(self, key: tuple[str, str], wanted: Wants | None) -> KeyedLane:
@@ -487,8 +494,9 @@ class ReadyQueues:
         )
 
     def turn_ms(self, job: Job, before: int, now_ms: int) -> tuple[int, int] | None:
-        """Estimate the job's wait with `StartRate.turn_ms`. A job in a line gets its keys' share of
-        starts."""
+        """Estimate how long a ready job still waits, with `StartRate.turn_ms`. A job that waits in
+        the FIFO of its keys gets only those keys' share of the lane's starts.
+        """
         pace = self._paces.get(job.spec_row.lane)
         if pace is None:
             return None
@@ -511,8 +519,9 @@ class ReadyQueues:
         return partial(oldest_by_queue, [*self._lanes.values()], [*self._all_keyed()])
 
     def oldest_of(self, queues: Iterable[str]) -> tuple[int, Callable[[], dict[str, int]]]:
-        """Return the same as `oldest`, for these queues only. Also return how many lanes and lines
-        it will examine."""
+        """Return a function that finds the due time of the oldest ready job in each of these
+        queues, preceded by its cost: the number of lanes and per-key FIFOs that it will examine.
+        """
         lanes = [lane for queue in queues for lane in self._lanes.of_queue(queue)]
         keyed = [lane for queue in queues for lane in self._all_keyed(queue)]
         lines = len(lanes) + sum(lane.line_count for lane in keyed)
@@ -526,8 +535,9 @@ class ReadyQueues:
     def serve(
         self, queues: Names, tasks: Names, overtake_window_ms: OvertakeWindow | None = None
     ) -> LaneHeaps:
-        """Return the lanes of `lanes_of` as heaps, which stay up to date until `version`
-        changes."""
+        """Return a priority queue of the lanes that a worker with these queues and tasks can serve.
+        It stays up to date until `version` changes.
+        """
         every = chain[AnyLane](self._lanes.values(), self._keyed.values())
         names, is_any = set(tasks), "*" in queues  # Inlined, because there may be 10,000 lanes.
         some = [e for e in every if e.name in names and (is_any or e.queue in queues)]
