@@ -229,5 +229,7 @@ async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
 
 
 def _users(state: State) -> list[Alert | Escalation]:
-    """Returns everything that names channels. An escalation has the name of its alert."""
+    """Returns all alerts and escalations, which are the users of notification channels. An
+    escalation has the name of its alert.
+    """
     return [*alerts(state).rows(), *escalations(state).rows()]

@@ -209,8 +209,10 @@ class Endpoint:
 
     @property
     def keeps_body(self) -> bool:
-        """Whether references to secrets in the body are left as they are. A route that needs no key
-        takes only data, which may be signed. Workers resolve the references in steps themselves."""
+        """Whether the request body is passed on without rewriting its `secret://` references. That
+        holds for routes without an API key, whose body is plain data and may be signed, and for
+        /v1/steps, where workers resolve the references themselves.
+        """
         return self.need.is_open or self.path == "/v1/steps"
 
     @property

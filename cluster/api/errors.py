@@ -311,8 +311,10 @@ def require_level(level: int, needed: int, what: str) -> None:
 
 
 def require_fit(text: str, pattern: str, rule: str, pointer: str) -> None:
-    """Raises ProblemError unless `text` matches `pattern`. It replaces a pattern in the type for
-    fields that a body may repeat thousands of times, where the decoder would check each one."""
+    """Raises ProblemError unless `text` matches `pattern`. Use it instead of a pattern in the
+    field's type if a body may repeat the field thousands of times, because the decoder would check
+    each occurrence.
+    """
     if not re.match(pattern, text):
         raise ProblemError(
             "validation", f"this value does not have the required format: {rule}", pointer=pointer

@@ -98,8 +98,9 @@ def _rate(change: LimitChange, old: Rate) -> Rate | None:
 
 
 class ExtraLimitSettings(TypedDict, total=False):
-    """Limit settings that only some subjects have. 0 clears one, and an omitted one is
-    unchanged."""
+    """Limit settings that apply only to some of queues, tasks and keys, such as a fair-share
+    weight. 0 clears a setting, and an omitted setting is unchanged.
+    """
 
     weight: int
     fair_by: str

@@ -19,7 +19,9 @@ INCARNATION_DIGITS, TENANT_DIGITS = 10, 6
 
 
 class Marks(NamedTuple):
-    """`own` marks the files that the caller writes. `cleans` is the prefix that it may clean up."""
+    """A caller's file name prefixes in the external payload store. `own` starts the names of the
+    files that the caller writes, and `cleans` those of the files that it may clean up.
+    """
 
     own: str
     cleans: str

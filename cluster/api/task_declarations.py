@@ -56,7 +56,9 @@ _encode = msgspec.json.Encoder(order="deterministic").encode
 
 
 class Writing(asyncio.Lock):
-    """Held while rows are read, merged and written, because workers start at the same time."""
+    """The lock that serializes updates of task declarations. Each update reads, merges and writes
+    rows, and many workers may start at the same time.
+    """
 
 
 @routes.add(
@@ -197,8 +199,10 @@ def _require_readable(text: bytes) -> None:
 
 
 def _pinned(job: CallbackRequest, request: wire.DeclareRequest) -> CallbackRequest | None:
-    """Returns a follow-up job of a queue-limited key with its queues written out, so that no other
-    declaration can move it. The result is None if the key may not use one of these queues."""
+    """Returns a declared follow-up job with explicit queues, also in its own follow-ups, so that no
+    other declaration can move it. The result is None if the caller's queue-scoped API key may not
+    use one of these queues.
+    """
     principal, declared = PRINCIPAL.get(), request.tasks.get(job.name or "", NO_OPTIONS)
     queue = job.queue if job.queue is not UNSET else declared.queue or DEFAULT_QUEUE
     inner = {name: _pinned(each, request) for name in FOLLOW_UPS if (each := getattr(job, name))}
@@ -248,8 +252,9 @@ def _variant_identity(variant: Variant) -> tuple[bytes, bool, bool]:
 
 
 def _merged(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
-    """Returns the variants of a task after a declaration, with the new one last, or None if nothing
-    changes."""
+    """Merges a worker's declaration into a task's stored options, which are kept per set of queues.
+    Returns all variants with the new one last, or None if nothing changes.
+    """
     if not old and new.options == NO_OPTIONS:
         return None
     meaning, queues = _variant_identity(new), set(new.queues)

@@ -56,7 +56,9 @@ def _extra_settings(change: wire.NameChange) -> ExtraLimitSettings:
 
 
 def task_of(call: Call[Any, Any]) -> str:
-    """Returns the task in the URL as its pauses and limits name it, with its tenant if any."""
+    """Returns the name under which the pauses and limits of the task in the URL are stored. The
+    name includes the tenant, if there is one.
+    """
     given, principal, state = call.path("name"), PRINCIPAL.get(), call.services.raft.state
     tenant, task = principal.tenant, given
     if tenant:

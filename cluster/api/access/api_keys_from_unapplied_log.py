@@ -133,8 +133,10 @@ def with_changes(applied: State, changes: Sequence[Change]) -> State:
 
 
 class _UntilCurrent:
-    """Offers a provisional state until the node is up to date, and the applied state afterwards. A
-    stream that was opened in the meantime then notices later revocations."""
+    """Supplies the state in which API keys are looked up: a provisional state until the node is up
+    to date, and the applied state afterwards. A stream that was opened in the meantime then notices
+    later revocations.
+    """
 
     def __init__(self, raft: RaftState, provisional: State) -> None:
         self._raft = raft
@@ -148,7 +150,9 @@ class _UntilCurrent:
 
 
 class _WhileEmpty(NamedTuple):
-    """Offers a provisional state until the node has data, and the applied state afterwards."""
+    """Supplies the state in which API keys are looked up: a provisional state until the node has
+    data, and the applied state afterwards.
+    """
 
     raft: RaftState
     provisional: State
@@ -159,9 +163,10 @@ class _WhileEmpty(NamedTuple):
 
 
 class UnappliedKeys:
-    """One node's knowledge of the keys beyond its applied state. `recovery_key` is the key from
-    `access_recovery_key_file`, for as long as the cluster has not stored it. `first_key` is the key
-    from `access_key_file`."""
+    """Determines which API keys are valid while this node has not applied its whole log.
+    `recovery_key` is the key from `access_recovery_key_file`, for as long as the cluster has not
+    stored it. `first_key` is the key from `access_key_file`.
+    """
 
     def __init__(self, services: Services, applied: Keyring) -> None:
         self.first_key: api_keys.Key | None = None

@@ -170,8 +170,9 @@ class Guard:
         return await self.unapplied.keyring()  # More entries may have arrived meanwhile.
 
     def _checked_afterwards(self, endpoint: Endpoint, handler: Handler) -> Handler:
-        """Withholds a response that an empty node began without a key, if the node has meanwhile
-        received data that may need one."""
+        """Wraps the handler to check access again at its end, on a node that has no data yet. If
+        the node has meanwhile received data that requires an API key, the response is withheld.
+        """
         if endpoint.need.is_open or not self.unapplied.holds_nothing():
             return handler
 
@@ -291,8 +292,10 @@ def access_state(request: web.Request, services: Services) -> State:
 
 
 def _is_checked_only_here(served: object, request: web.Request) -> TypeGuard[EndpointHandler]:
-    """Returns whether the response depends on the caller's key, and comes from this node's state as
-    it is. The leader checks forwarded requests, and `check_again` checks linearizable reads."""
+    """Returns whether only this node checks the request's API key, against a state that may be
+    stale. The leader checks forwarded requests, and `check_again` checks linearizable reads. Routes
+    whose response does not depend on the key give False.
+    """
     if not isinstance(served, EndpointHandler):
         return False
     endpoint, need = served.endpoint, served.endpoint.need

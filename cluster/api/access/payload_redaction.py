@@ -74,8 +74,10 @@ def hidden(value: Any) -> Any:
 
 
 def _is_given(name: str, value: Any) -> bool:
-    """Returns whether a field holds a command line or items. These names also occur with other
-    meanings: `command` is the name of a task in counts, and `each` may be the id of a step."""
+    """Returns whether a `command` or `each` field holds user data to redact: a command line or a
+    workflow step's items. These names also occur with other meanings: `command` is the name of a
+    task in counts, and `each` may be the id of a step.
+    """
     if isinstance(value, dict):
         return VALUE in value
     return isinstance(value, list) or (name == "command" and isinstance(value, str))

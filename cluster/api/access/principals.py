@@ -56,7 +56,7 @@ class Principal(NamedTuple):
         return not self.queues or queue in self.queues or queue.startswith(self.beginnings)
 
     def seen_names(self) -> tuple[Collection[str], Collection[str]]:
-        """Returns the prefixes and the exact names of the queues that `sees` accepts."""
+        """Returns the queues that this caller may use, as name prefixes and exact names."""
         return (self.beginnings, self.queues) if self.queues else (("",), ())
 
     @property
@@ -196,8 +196,9 @@ class Keyring:
         return found if self._clock.now_ms() < found.until_ms else None
 
     def holder(self, credential: str) -> Principal | None:
-        """Returns the principal of a request that shows this key, or no key, or None for an unknown
-        key."""
+        """Returns the principal for a request's API key, which may be empty. Returns None if access
+        control is on and the caller is not accepted.
+        """
         if not self.is_on:
             return ANYBODY
         return self.find(credential) if credential else self.guest()

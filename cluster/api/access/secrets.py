@@ -223,8 +223,10 @@ def _may_use(state: State, name: str, task: str) -> bool:
 
 
 def _is_shut_out(state: State, prefix: str, task: str) -> bool:
-    """Returns whether the tenant has secrets and has bound all of them to other tasks. An unknown
-    name in such a task's text is no misspelled reference, so it must not fail the job."""
+    """Returns whether the tenant has secrets but this task may use none of them. Text such as
+    `secret://x` in such a task's payload is then not a misspelled reference, so an unknown name
+    must not fail the job.
+    """
     table = access_views.secrets(state)
     rows = table.page(prefix, "", len(table.by_name))
     names = [row.name for row in rows if prefix or "." not in row.name]
@@ -236,9 +238,12 @@ class _Address(Struct):
 
 
 def _require_safe_url(payload: bytes, granted: set[str]) -> None:
-    """Refuses a job whose URL has quoted text that names a granted secret. The `http` task of older
-    workers decodes the URL before it searches for references. It would expand quoted text there if
-    the payload also has a real reference to the same secret."""
+    """Refuses a job if an older worker would leak a secret into its URL.
+
+    The `http` task of older workers decodes the URL before it searches for references. It would
+    therefore expand a `secret://` text that is escaped as plain data, if the payload also has a
+    real reference to the same secret.
+    """
     try:
         url = bytes(msgspec.json.decode(payload, type=_Address).url)
     except msgspec.DecodeError:
@@ -253,7 +258,9 @@ def _require_safe_url(payload: bytes, granted: set[str]) -> None:
 
 
 def secret_warnings(services: Services) -> list[str]:
-    """Names the secrets that text in any payload can read, as far as the caller may know them."""
+    """Returns a warning if some secrets are not restricted to tasks, so that a `secret://` text in
+    any payload can read them. A single such secret is named if the caller is an admin.
+    """
     state, principal = services.raft.state, PRINCIPAL.get()
     if not _expands_text(services):
         return []

@@ -45,10 +45,13 @@ class Refused(Exception):
 
 
 class Delivery(NamedTuple):
-    """`id` is the same each time the sender repeats the delivery. If it is empty, every delivery
-    is new. `answers_only`: the sender only tests the address, and no job starts. `empty_reply`: the
-    sender would show a response body to a person, or treat it as an error. `legacy_id`: the id
-    that clusters use below feature level 12, if it differs from `id`."""
+    """The identity of a verified webhook request, and how to respond to it.
+
+    `id` is the same each time the sender repeats the delivery. If it is empty, every delivery is
+    new. `answers_only`: the sender only tests the address, and no job starts. `empty_reply`: the
+    sender would show a response body to a person, or treat it as an error. `legacy_id`: the id that
+    clusters use below feature level 12, if it differs from `id`.
+    """
 
     id: str
     event: str = ""
@@ -60,8 +63,9 @@ class Delivery(NamedTuple):
 
 @dataclass
 class Received:
-    """One request. `body` is decompressed, and `compressed` is the body as it arrived, if that
-    differs."""
+    """An incoming webhook request whose signature is to be verified. `body` is decompressed, and
+    `compressed` is the body as it arrived, if that differs.
+    """
 
     headers: Headers
     body: bytes
@@ -108,7 +112,7 @@ def body_id(sender: str, received: Received) -> str:
 
 
 def documented_headers(sender: str, received: Received) -> dict[str, str]:
-    """Returns the headers that a job may get, with names in lower case."""
+    """Returns the webhook's headers that may be passed to its job, with names in lower case."""
     names = (*COMMON_HEADERS, *DOCUMENTED_HEADERS[sender])
     return {name: received.header(name) for name in names if name in received.headers}
 

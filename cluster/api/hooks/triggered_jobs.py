@@ -185,10 +185,13 @@ _fields = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 class Options(Struct, frozen=True, omit_defaults=True):
-    """`deduplicate_by` and `headers` belong to hooks, see `HookRequest`. `keys_per_queue` belongs
-    to a rule that was stored with a key for some queues: the unique keys of its jobs must not match
+    """The settings of an event rule or a hook that are stored together with its job definition.
+
+    `deduplicate_by` and `headers` belong to hooks, see `HookRequest`. `keys_per_queue` belongs to a
+    rule that was stored with a queue-scoped API key: the unique keys of its jobs must not match
     jobs in other queues. `queues` are the queues of that key: the options that tasks declare must
-    not lead the rule's jobs, or their follow-ups, into others."""
+    not lead the rule's jobs, or their follow-ups, into others.
+    """
 
     deduplicate_by: DeduplicateBy = "id"
     headers: bool = False
@@ -202,8 +205,10 @@ class Stored(NamedTuple):
 
 
 def stored_form(services: Services, definition: bytes, options: Options, needs: str) -> bytes:
-    """Returns the value of the field `job`. If older members could not read the options, this
-    raises ProblemError with a message that begins with `needs`."""
+    """Encodes a job definition and its options for the field `job` of a stored rule or hook. If
+    older members could not read the options, this raises ProblemError with a message that begins
+    with `needs`.
+    """
     if options != Options():
         require_level(services.raft.feature_level, ISOLATION, needs)
         definition = encode_json({**_fields(definition), OPTIONS: options})

@@ -83,7 +83,9 @@ def data_of(body: bytes, content_type: str) -> Any:
 
 
 def _json_of(body: bytes, content_type: str) -> Any:
-    """Raises ValueError if the body is not JSON, or is nested too deeply for a payload."""
+    """Parses a body as JSON, and repairs a wrong character encoding. Raises ValueError if the body
+    is not JSON, or is nested too deeply for a payload.
+    """
     try:
         text = decode_text(body, _charset(content_type))
     except ValueError:
@@ -100,7 +102,9 @@ def _charset(content_type: str) -> str:
 
 
 def repaired_text(text: str) -> str:
-    """Reads the bytes that were not UTF-8 as Latin-1, in text decoded with `surrogateescape`."""
+    """Repairs text that was decoded with `surrogateescape`: the bytes that were not valid UTF-8 are
+    read as Latin-1.
+    """
     return text if text.isascii() else text.translate(_ESCAPED_TO_LATIN_1)
 
 

@@ -237,8 +237,9 @@ def _ignored(
 
 
 def _escape_encryption_marks(reason: str) -> str:
-    """Escapes encryption marks in a reason. A reason may quote the sender, whose text must never be
-    decrypted as if it were stored."""
+    """Alters any text that looks like an encrypted value in the reason why a webhook started no
+    job. The reason may quote the sender, whose text must never be decrypted as if it were stored.
+    """
     return repaired_text(reason).replace(MARK.decode(), "qbox_")
 
 

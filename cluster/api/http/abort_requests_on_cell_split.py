@@ -22,7 +22,9 @@ UNROUTED = ("/v1/cells", "/v1/cluster")
 
 
 class Interruption:
-    """The outermost middleware. It knows the requests that are running."""
+    """The outermost middleware, which tracks running requests so that it can abort those whose
+    tenant moves to another cell.
+    """
 
     def __init__(self, raft: RaftState, keyring: Keyring) -> None:
         self._raft = raft

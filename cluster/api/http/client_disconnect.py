@@ -32,7 +32,7 @@ def notify_disconnect(request: web.BaseRequest) -> None:
 
 @asynccontextmanager
 async def while_connected(request: web.Request) -> AsyncIterator[None]:
-    """Interrupts the enclosed block with ClientLeftError when the client disconnects."""
+    """Interrupts the enclosed block with ClientDisconnectedError when the client disconnects."""
     if request.transport is None:
         raise ClientDisconnectedError
     limit = asyncio.timeout(None)

@@ -79,7 +79,7 @@ class SubmissionHead(NamedTuple):
 
 
 class WaitRequest(NamedTuple):
-    """A plain request for one job, which waits up to `seconds` for the job to end."""
+    """A parsed `GET /v1/jobs/{id}` request, which waits up to `seconds` for the job to end."""
 
     job_id: int
     seconds: float

@@ -531,8 +531,9 @@ def crowded_field(raw: bytes, most: Mapping[str, int]) -> Generator[None, None, 
 
 
 def _marks(raw: bytes) -> Iterator[tuple[int, int, int, int]]:
-    """Yields (mark, start, end, depth) for each comma and string in a JSON text. A tuple of zeros
-    tells the caller to let other tasks run."""
+    """Scans a JSON text without decoding it, and yields (character, start, end, nesting depth) for
+    each comma and string. A tuple of zeros tells the caller to let other tasks run.
+    """
     is_text, at, last_yield_at, begun, depth = False, 0, 0, 0, 0
     for count in range(len(raw)):
         if count % MARKS_AT_ONCE == 0 or at - last_yield_at > BYTES_AT_ONCE:

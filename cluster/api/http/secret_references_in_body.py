@@ -20,13 +20,17 @@ AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
 
 
 def needs_resolving(request: web.Request, raw: bytes) -> bool:
-    """Returns whether the body may have explicit references. A zero byte near the start means
-    UTF-16 or UTF-32, in which a byte search would miss them."""
+    """Returns whether a request body may have references to secrets that `resolved_body` must
+    rewrite. A zero byte near the start means UTF-16 or UTF-32, in which a byte search would miss
+    them.
+    """
     return raw.find(EXPLICIT_SECRET) >= 0 or markers.HEADER in request.headers or 0 in raw[:4]
 
 
 async def resolved_body(request: web.Request, raw: bytes) -> bytes:
-    """Returns the body with its references in the stored spelling. Raises ProblemError."""
+    """Rewrites the body so that only the `secret://` references that the request's header vouches
+    for are stored as explicit ones (see `stored_secret_references`). Raises ProblemError.
+    """
     marker, kind = request.headers.get(markers.HEADER), request.headers.get("Content-Type")
     if marker == markers.VERBATIM:
         return raw

@@ -78,8 +78,10 @@ _read = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
 async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call, list[Quota]]:
-    """Builds the `Call` for the log from a call by a job in `queue`. Also returns the quotas to
-    reserve until the call is committed. Raises ProblemError."""
+    """Validates a durable function's request to start a child job, and builds its `Call` for the
+    log. `queue` is the parent's queue. Also returns the quotas to reserve until the call is
+    committed. Raises ProblemError.
+    """
     with as_job(services, queue, parse_job_id(move.job_id)):
         try:
             command = await _command(services, move)

@@ -113,7 +113,7 @@ def declared_since(services: Services, request: Any, since_ms: int) -> bool:
 
 
 def serving(variants: Variants, queue: str) -> Variant | None:
-    """Returns the variant that applies in this queue, if any."""
+    """Returns the task's declared options that apply in this queue, if any."""
     for wanted in (queue, ANY):
         for variant in variants:
             if wanted in variant.queues:
@@ -213,8 +213,10 @@ def with_defaults(services: Services, request: R, only: Collection[str] | None =
 
 
 def confining_queues(services: Services) -> tuple[str, ...]:
-    """Returns the queues of the current key if it is limited to some, for `with_defaults_within`.
-    Below the feature level of declarations there is no place to store them."""
+    """Returns the queues of the caller's API key if it is queue-scoped, and otherwise (). They are
+    stored for `with_defaults_within`. The result is also () if the feature level is too low to
+    store them.
+    """
     principal = PRINCIPAL.get()
     is_confined = not principal.has_tenant and services.raft.feature_level >= ISOLATION
     return tuple(sorted(principal.queues)) if is_confined else ()
@@ -391,9 +393,10 @@ def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
 
 
 def follows_from_declarations(services: Services, spec: JobSpec, given: frozenset[str]) -> bool:
-    """Returns whether `spec_with_defaults` gives the same result until a declaration changes.
-    Otherwise the result also depends on which tenants exist, or on which queues workers have
-    served."""
+    """Returns whether the result of `spec_with_defaults` can be cached until a task's declaration
+    changes. It cannot if it also depends on which tenants exist, or on which queues workers have
+    served.
+    """
     tenant = PRINCIPAL.get().tenant
     if "queue" in given:
         return bool(tenant) or "." not in spec.queue

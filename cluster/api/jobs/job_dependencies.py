@@ -84,7 +84,9 @@ def _command(
     resolved: list[LinkedGroup],
     key: tuple[str, int, int],
 ) -> SubmitLinked | SubmitDated:
-    """Builds the command for the resolved groups, with the logical times of the original ones."""
+    """Builds the command that submits jobs with dependencies. `resolved` has the groups with their
+    dependencies looked up, and `groups` has the originals, which supply the logical times.
+    """
     times = [group.logical if isinstance(group, DatedGroup) else None for group in groups]
     if not any(times):
         return SubmitLinked(resolved, *key)

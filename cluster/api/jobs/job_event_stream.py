@@ -267,9 +267,10 @@ class EventWriter:
         return sent is None or not (sent.is_complete or sent.over >= view.attempt)
 
     def _was_silent(self, view: JobView) -> bool:
-        """Returns whether the job has sent nothing since the last attempt that the reader has in
-        full. Its worker is alive and would still have the chunks, but has reported none to this
-        leader."""
+        """Returns whether the client is known to have missed no output chunks, because the job sent
+        none after the last attempt that the client has in full. The job's worker is alive and would
+        still have such chunks, but has reported none to this leader.
+        """
         services, (attempt, number) = self._services, self._events.place
         ends = services.live.streams.ends_of(view.id)
         if number or any(count for each, count in ends.items() if each >= attempt):

@@ -269,7 +269,7 @@ def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
 
 
 async def kinds_of(services: Services, wanted: JobFilter) -> Kinds:
-    """Finds the kinds of job that match the filter, for `views.jobs`, without blocking the loop."""
+    """Finds the specs of live jobs that match the filter, for `views.jobs`, in time slices."""
     kinds = Kinds(services.raft.state, wanted)
     await Slices(services.clock).run(kinds.scan())
     return kinds

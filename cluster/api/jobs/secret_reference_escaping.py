@@ -35,8 +35,10 @@ CACHED_NAMES_MAX = 100
 
 
 class _Scan(NamedTuple):
-    """The names in the first `length` records of a function. `last` is the last of those records;
-    if the function has another record in its place, the scan is outdated."""
+    """The cached names of the secrets that the first `length` step records of a durable function
+    mention. `last` is the last of those records; if the function has another record in its place,
+    the cache is outdated.
+    """
 
     length: int
     last: Record
@@ -49,8 +51,10 @@ _scans: OrderedDict[int, _Scan] = OrderedDict()
 async def with_data_quoted(
     services: Services, spec: JobSpec, payload: bytes, move: wire.Move
 ) -> wire.Move:
-    """Quotes the text references in a `call` or `again` move that came from the function's data,
-    and all placeholders of a run's time. `spec` and `payload` are those of the function's job."""
+    """Escapes outside data in a durable function's request to call a job or to begin again: the
+    `secret://` texts that came from data that the function received, and all placeholders of a
+    run's time. `spec` and `payload` are those of the function's job.
+    """
     text = bytes(move.value) if isinstance(move.value, Raw) else b""
     if b"{{" in text:
         text = with_placeholders_quoted(text)

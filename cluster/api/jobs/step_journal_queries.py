@@ -92,8 +92,9 @@ async def steps_for(
 
 
 def is_suspended_for_capacity(view: JobView) -> bool:
-    """Returns whether a function has left its worker before it saved anything. It does so only to
-    wait for room. Any other attempt that ends is recorded."""
+    """Returns whether a durable function is suspended until there is space for step results. That
+    is the only case in which an attempt ends without leaving a record.
+    """
     if view.state != lifecycle.RETRYING or view.is_away or view.error_type:
         return False
     return all(each.number != view.attempt for each in view.attempts or ())

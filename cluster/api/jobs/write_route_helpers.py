@@ -80,7 +80,7 @@ class AtomicBatchKey(RequestKey):
 
     @property
     def is_counted(self) -> bool:
-        """Returns whether this is a numbered key, which never expires."""
+        """Returns whether this key has an outbox relay's sequence number, and so never expires."""
         return self.key.startswith(COUNTED)
 
 
@@ -112,7 +112,9 @@ def fingerprint_of(place: str, raw: bytes) -> int:
 
 
 def _parse_numbered_key(key: str, number: str, ttl_ms: int, services: Services) -> AtomicBatchKey:
-    """Parses a numbered key. It has no fingerprint, because a repeat may be encoded differently."""
+    """Parses an idempotency key that ends in an outbox relay's sequence number. Such a key has no
+    fingerprint of the request, because a repeat may be encoded differently.
+    """
     found = _NUMBERED.fullmatch(key)
     if found is None or found[2] != number:
         raise ProblemError(

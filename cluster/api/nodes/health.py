@@ -129,9 +129,10 @@ def _caught_up(services: Services) -> str:
 
 
 def _first_key_known(services: Services) -> str:
-    """Fails on a leader that has not stored the first key yet, and so refuses requests that need a
-    key. A follower always passes: its leader may not have the setting yet, and a rolling restart
-    must be able to reach that leader."""
+    """The readiness check for `access_key_file`: returns a reason on a leader that has not stored
+    that API key yet, and so refuses requests that need a key. A follower always passes: its leader
+    may not have the setting yet, and a rolling restart must be able to reach that leader.
+    """
     if views.access_activation(services.raft.state) is not None or not services.raft.is_leader:
         return ""
     return "the key in access_key_file is not stored in the cluster yet"

@@ -384,8 +384,9 @@ def _version(services: Services, result: Scheduled, before: ScheduleView | None)
 
 
 def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> ScheduleView:
-    """Returns the schedule as this command stored it, even if another update followed at once. A
-    client can overwrite the version that it is given, so it must see that version's definition."""
+    """Returns the schedule as this command stored it, even if another update followed at once. The
+    client may use the response's version in If-Match, so it must see that version's definition.
+    """
     if view.version == version and is_unchanged(view, command):
         return view
     assert command.plan is not None
@@ -475,8 +476,9 @@ def is_unchanged(view: ScheduleView, command: PutSchedule) -> bool:
 
 
 def same_work(view: ScheduleView, command: PutSchedule) -> bool:
-    """Returns whether the payloads or the workflows are equal. The stored steps may be encrypted,
-    so their digests are compared."""
+    """Returns whether the stored schedule and the command have the same payload and workflow. The
+    stored steps may be encrypted, so their digests are compared.
+    """
     old, new = view.workflow, workflow_of(command)
     if old is None or new is None:
         return old is new and escape_plaintext(view.payload) == escape_plaintext(command.payload)

@@ -185,7 +185,9 @@ def with_omissions(put: PutSchedule, omissions: Omissions) -> PutOpenSchedule:
 def with_run_index(
     put: PutOpenSchedule, workflow: ScheduledWorkflow | None, keep_runs: int
 ) -> PutOpenSchedule:
-    """Adds the size of the run index and the workflow, if the schedule has them."""
+    """Adds `keep_runs`, the number of runs that are indexed by date, and the workflow to the
+    command that stores a schedule. If `keep_runs` is 0, the command is returned unchanged.
+    """
     if not keep_runs:
         return put
     return PutPipelineSchedule(**{**asdict(put), "workflow": workflow, "keep_runs": keep_runs})
@@ -196,7 +198,9 @@ def with_run_index(
 
 @contextmanager
 def on_behalf(omissions: Omissions, maker: str = "") -> Iterator[None]:
-    """Acts with the tenant and the queues of the key that stored the schedule."""
+    """Makes the enclosed block act with the tenant and queues of the API key that stored the
+    schedule.
+    """
     queues, tenant = omissions.queues, omissions.tenant
     beginnings = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
     principal = ANYBODY._replace(
@@ -301,8 +305,9 @@ def _tasks(name: str, *follow_ups: Callback | None) -> Iterator[str]:
 
 
 def _basis(services: Services, schedule_id: str, only: Collection[str] | None) -> int | None:
-    """Returns a hash of everything that the options are derived from, or None if no declaration
-    concerns them."""
+    """Returns a hash of the declarations and templates from which a schedule's omitted options are
+    derived, to detect changes. Returns None if no declaration concerns the schedule.
+    """
     tables = services.raft.state.tables
     row, omissions = tables.schedules.get(schedule_id), omissions_of(services, schedule_id)
     if row is None or omissions is None:

@@ -201,7 +201,9 @@ async def _diff(
 
 
 def _compared_until_ms(*parts: tuple[list[Occurrence | Omitted], bool]) -> int:
-    """Returns the time up to which all lists are complete: the earliest end of a truncated list."""
+    """Returns the time up to which lists of occurrences can be compared: the earliest end of a
+    truncated list, or the last occurrence if none is truncated.
+    """
     ends = [found[-1].nominal_ms for found, is_all in parts if found and not is_all]
     if ends:
         return min(ends)

@@ -236,7 +236,9 @@ def needs_final_id(plan: Plan) -> bool:
 
 
 def is_drawn(plan: Plan) -> bool:
-    """Returns whether an expression may have an `H`, which depends on the id."""
+    """Returns whether a cron expression of the plan may have an `H`, which stands for a value that
+    is hashed from the schedule's id.
+    """
     return any("h" in trigger.cron.lower() for trigger in (*plan.triggers, *plan.unless))
 
 

@@ -52,8 +52,11 @@ CLOCK_CHANGE_MS = 90 * 60_000  # A clock change alters the length of an interval
 
 
 class Matching(NamedTuple):
-    """`runs` are the date's runs that are not superseded, oldest first. `by_occurrence` maps a
-    nominal time of the plan to the runs that stand for it, and omits those that have not run."""
+    """The runs of one date, matched to the occurrences of the schedule's current plan.
+
+    `runs` are the date's runs that are not superseded, oldest first. `by_occurrence` maps a nominal
+    time of the plan to the runs that stand for it, and omits those that have not run.
+    """
 
     runs: list[RunRecord]
     by_occurrence: dict[int, list[RunRecord]]
@@ -141,7 +144,7 @@ def _overlap(one: RunRecord, other: RunRecord) -> bool:
 
 
 def _length(start_ms: int, nominal_ms: int) -> int:
-    """Returns the length of an interval without the whole days on which the plan has no run."""
+    """Returns the length of a run's data interval, without whole days that have no run."""
     length_ms = nominal_ms - start_ms
     if length_ms <= DAY_MS + CLOCK_CHANGE_MS:
         return length_ms
@@ -149,8 +152,9 @@ def _length(start_ms: int, nominal_ms: int) -> int:
 
 
 def _fill(runs: Sequence[RunRecord], length_ms: int) -> bool:
-    """Returns whether the intervals of these runs add up to that length, so that no run is
-    missing."""
+    """Returns whether the data intervals of these runs add up to about `length_ms` or more, so that
+    no run is missing from that period.
+    """
     lengths = [_length(run.start_ms, run.nominal_ms) for run in runs if run.start_ms]
     return bool(lengths) and sum(lengths) + min(min(lengths) // 2, CLOCK_CHANGE_MS) >= length_ms
 
@@ -348,8 +352,9 @@ async def _not_started(services: Services, view: ScheduleView, day: str) -> list
 async def _newest_runs(
     services: Services, schedule_id: str, from_ms: int, until_ms: int
 ) -> tuple[list[RunRecord], int]:
-    """Returns the records at the end of the range, newest first, and the time down to which they
-    are complete."""
+    """Returns a schedule's latest run of each occurrence in a time range, newest first, and the
+    time down to which the list is complete.
+    """
     tables, found = services.raft.state.tables, dict[int, RunRecord]()
     if schedule_id not in tables.schedule_workflows.by_id:
         # Read the state before and after the history, so that no run that ends is missed.

@@ -214,7 +214,9 @@ def _job_options(request: ScheduleRequest, usual: dict[str, Any]) -> Iterator[st
 
 
 def without_job_options(request: ScheduleRequest) -> ScheduleRequest:
-    """Removes from a stored definition what only describes its workflow, such as the name."""
+    """Clears the name, payload and job options of a stored schedule that starts a workflow. They
+    only describe that workflow.
+    """
     return replace(request, name=UNSET, payload=UNSET, **LEFT_OUT)
 
 
@@ -257,8 +259,9 @@ async def _filled_template(services: Services, request: ScheduleRequest) -> Any:
 
 
 def _accepting_placeholders(content: TemplateContent, values: dict[str, Any]) -> TemplateContent:
-    """Validates the values that have placeholders with a sample time, and returns the template
-    with those parameters unchecked. Raises Unfit."""
+    """Lets template parameters hold placeholders for a run's time. Validates such values with a
+    sample time, and returns the template with those parameters unchecked. Raises Unfit.
+    """
     parameters = dict(content.parameters)
     for name in [each for each in values if each in parameters]:
         text = encode_json(values[name])

@@ -99,8 +99,10 @@ class MigrationTarget(NamedTuple):
 
 
 def failed_since_ms(row: Template, number: int) -> int:
-    """Returns when this version last stopped being active. If it never was active before, returns
-    when the most recent other version was activated."""
+    """Returns the time from which a rollback to template version `number` replays dead letters:
+    when that version last stopped being active. If it never was active before, returns when the
+    most recent other version was activated.
+    """
     activations = [*row.activations]
     while activations and activations[-1].number == number:
         activations.pop()  # Ignore the activation that is being requested.
@@ -458,7 +460,9 @@ class Conversion:
 
 
 class Versions(NamedTuple):
-    """The old and the new version. `names` holds their job tags, such as `template:report@2`."""
+    """The template versions from and to which jobs are migrated. `names` holds their job tags, such
+    as `template:report@2`.
+    """
 
     old: TemplateContent
     new: TemplateContent

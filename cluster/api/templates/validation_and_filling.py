@@ -152,7 +152,9 @@ def filled_request(
 
 
 def _tagged(job: dict[str, Any], tag: str) -> dict[str, Any]:
-    """Returns a copy, because the job may be the value of a parameter that is used elsewhere."""
+    """Returns a copy of the job request with `tag` added. The original stays unchanged, because it
+    may be the value of a parameter that is used elsewhere.
+    """
     tags = job.get("tags")
     return {**job, "tags": [*(tags or ()), tag]} if isinstance(tags, list | None) else job
 
@@ -268,11 +270,11 @@ def _abbreviated(value: Any) -> str:
 def with_references(
     made: Any, tree: Any, parameters: Mapping[str, Parameter], values: dict[str, Any]
 ) -> Any:
-    """Returns `made`, which is `tree` filled with `values`, with each payload that mentions a
-    secret converted to its stored JSON text.
+    """Encodes the payloads of a filled-in template that mention a secret, so that only trusted
+    `secret://` texts act as references. `made` is the template `tree` filled with `values`.
 
     The template's author wrote the template, its defaults and its choices, so references in them
-    are explicit. Anybody may have written the values of the parameters, so those are quoted.
+    are explicit. Anybody may have written the values of the parameters, so those are escaped.
     """
     if references.TEXT not in encode_json([tree, values]):
         return made

@@ -156,8 +156,9 @@ async def _dry_run(services: Services, entry: UndoEntry, pages: list[UndoPage]) 
 
 
 def _is_in_undo_log(services: Services, page: UndoPage) -> bool:
-    """Returns whether the page is still in the undo log. A concurrent request may have undone
-    it."""
+    """Returns whether this part (page) of an undo record still exists. A concurrent request may
+    have undone it.
+    """
     return _log(services).pages.get(page.undo_id, {}).get(page.number) is page
 
 
@@ -207,7 +208,9 @@ def _items(services: Services, named: dict[int, int]) -> list[ItemResult]:
 
 
 async def _take_back(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
-    """Undoes one page. Returns the minimum seconds that this should take under full load."""
+    """Restores the jobs in one part (page) of an undo record. Returns the minimum seconds that this
+    should take under full load, so that the caller can throttle.
+    """
     services, is_cancelled = call.services, page.kind == "cancelled"
     if not _is_in_undo_log(services, page):
         return 0.0

@@ -17,8 +17,10 @@ HELD_MAX = 20_000  # measurements buffered per worker, because their results may
 
 
 class _Measures:
-    """Builds a `MeasureJobs` command just before it is appended. Only then is the reporting delay
-    known, which must not be billed to each of the attempts that shared a slot."""
+    """A pending proposal of jobs' CPU and memory use. Its `MeasureJobs` command is built just
+    before it is appended. Only then is the reporting delay known, which must not be billed to each
+    of the attempts that shared a slot.
+    """
 
     __slots__ = ("_items", "_raft", "_worker_id")
 
@@ -59,8 +61,10 @@ def measure(services: Services, worker_id: int, items: Sequence[MeasuredItem]) -
 
 
 class StreamMeasures:
-    """The measurements of one connection. Those of attempts that shared a slot are held until the
-    result arrives. Otherwise each attempt would be billed for the time in between."""
+    """Proposes the CPU and memory use that one worker connection reports. Measurements of attempts
+    that shared a slot are held until the result arrives. Otherwise each attempt would be billed for
+    the time in between.
+    """
 
     __slots__ = ("_held", "_services", "_worker_id")
 

@@ -368,7 +368,9 @@ def _check_output(flow: Workflow, place: int, command: MarkStep) -> None:
 
 
 def _require_outputs(flow: Workflow, graph: Graph, marked: set[int], *, has_output: bool) -> None:
-    """Raises ProblemError if a step that the mark lets run would get null in place of a result."""
+    """Raises ProblemError if manually marking these steps would let a later step run with null in
+    place of an output that it reads.
+    """
     released = rerun_and_mark_steps.steps_after_mark(flow, graph, marked)
     passed_over = set(marked)  # the marked steps, and the unsuccessful steps that they depend on
     for place in reversed(range(len(flow.plans))):

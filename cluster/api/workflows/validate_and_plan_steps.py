@@ -342,7 +342,9 @@ def _split_payload(
 
 
 def _with_thresholds(plans: list[StepPlan]) -> list[StepPlan]:
-    """Records in each step the `at_least` counts of completed items that other steps wait for."""
+    """Records in each fan-out step the numbers of completed items (`at_least`) that later steps
+    wait for.
+    """
     thresholds: dict[int, set[int]] = {}
     for plan in plans:
         for edge in plan.after:

@@ -499,7 +499,9 @@ _KEY = re.compile(r"job ([0-9]{1,18})")
 
 
 def quote_event_data(services: Services, request: WorkflowRequest) -> None:
-    """Quotes the event's strings in the request's payloads, if a `begin <flow>` job sent it."""
+    """Escapes `secret://` texts that came from an event in the workflow that the event starts, so
+    that its sender cannot read secrets. Applies only if a `begin <flow>` job sent the request.
+    """
     found = _KEY.fullmatch(request.key or "")
     job = job_views.job(services.raft.state, int(found[1])) if found else None
     if job is None or job.spec.name != f"begin {request.name}":

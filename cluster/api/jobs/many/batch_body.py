@@ -186,7 +186,7 @@ T = TypeVar("T")
 
 
 class _LineKind(Struct):
-    """The fields that distinguish a job from a batch object. Other fields are skipped."""
+    """The fields that show whether a JSON line is one job or a whole batch. Others are skipped."""
 
     name: Raw | UnsetType = UNSET
     command: Raw | UnsetType = UNSET

@@ -295,8 +295,10 @@ def _all_ids(result: Submitted) -> bytes:
 
 
 def _texts_of(first: int, end: int) -> Iterator[str]:
-    """Yields the ids in [first, end) as runs joined by `","`. Up to a thousand consecutive ids
-    differ only in their last three digits, so each run takes a single join."""
+    """Formats the job ids in [first, end) for a JSON list, and yields them in runs joined by `","`.
+    Up to a thousand consecutive ids differ only in their last three digits, so each run takes a
+    single join.
+    """
     while first < end:
         thousands, at = divmod(first, 1_000)
         until = min(end, first - at + 1_000)
