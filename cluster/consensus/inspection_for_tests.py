@@ -63,8 +63,9 @@ class Probe:
 
     @property
     def vote_generation(self) -> int:
-        """The journal generation that must be durable for the current term and vote to be
-        durable."""
+        """The sequence number of the last journal change to the term or vote. Both are on disk once
+        the journal's `durable_generation` has reached it.
+        """
         return self.journal.hard_state_generation
 
     @property

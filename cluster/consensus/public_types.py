@@ -69,7 +69,9 @@ class SpillsToDisk(Protocol):
 
 @runtime_checkable
 class KnowsRegions(Protocol):
-    """A machine that knows which formats all members can read."""
+    """A state machine that tells consensus whether regions may be used, and which nodes only copy
+    the log.
+    """
 
     def allows_regions(self) -> bool:
         """Return whether configurations may have a `Layout`."""

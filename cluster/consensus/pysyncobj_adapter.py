@@ -165,7 +165,9 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._SyncObj__raftLeader = None
 
     def noop_index(self) -> int:
-        """Index of the no-op of the latest leadership, 0 before the first."""
+        """Return the index of the no-op entry that this node appended when it last became leader,
+        or 0 if it never did.
+        """
         return int(self._SyncObj__noopIDx or 0)
 
     def last_response_at(self, peer: str) -> float:

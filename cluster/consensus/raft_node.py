@@ -80,7 +80,9 @@ logger = logging.getLogger("quorate.consensus")
 # It fires often while work is in progress, and otherwise only when a heartbeat or election is due.
 # Incoming messages run the node immediately and do not wait for the timer.
 class Ticker:
-    """Calls `tick` when the timer fires. The run that `tick` triggers must call `plan` again."""
+    """The timer that runs a Raft node when a deadline, such as a heartbeat, is due. It calls
+    `tick`, and the run that `tick` triggers must call `plan` again.
+    """
 
     def __init__(self, host: Host, tick: Callable[[], None]) -> None:
         self._host = host
@@ -660,7 +662,9 @@ class Consensus:
     def _verify(
         self, job: Callable[[], VerifiedSnapshot], done: Callable[[VerifiedSnapshot], None]
     ) -> None:
-        """Runs a receiver's file work in a thread and brings the result back to the loop."""
+        """Verify a received snapshot: run `job` in a thread, and pass its result to `done` on the
+        event loop.
+        """
 
         async def work() -> None:
             arrived = await self._host.offload(job)

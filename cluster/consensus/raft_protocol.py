@@ -179,7 +179,9 @@ class Core:
         self._run_guarded(self._run)
 
     def note(self, event: Received) -> bool:
-        """Handle an acknowledgement that needs no run. Return False for any other message."""
+        """Handle a follower's acknowledgement without a full `run()`, if it allows no progress.
+        Return False for any other message.
+        """
         message = event.message
         if type(message) is not AppendReply or self.halted or not self.config.fast_paths:
             return False

@@ -40,7 +40,9 @@ FENCED_FILE = "fenced"  # Exists if a failover has left this node behind; holds 
 
 
 class FenceMark(msgspec.Struct):
-    """The founding that left a node behind, and the message for the operator."""
+    """The contents of the file `fenced`: the failover that excluded this node from the cluster, and
+    the message for the operator.
+    """
 
     founding: Founding
     why: str

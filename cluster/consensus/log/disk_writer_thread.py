@@ -44,7 +44,9 @@ class Disk(Protocol):
 
 
 class GroupCommit:
-    """The steps of a group commit, shared by `DiskThread` and simulated disks."""
+    """Collects journal batches, and writes and syncs them together (group commit). Both
+    `DiskThread` and simulated disks use it.
+    """
 
     def __init__(self, files: SegmentFiles) -> None:
         self.files = files

@@ -67,7 +67,9 @@ def _packed(magic: bytes, number: int) -> bytes:
 
 
 def read_mark(storage: Storage, folder: Path, kind: bytes = MAGIC) -> int:
-    """Return the highest number of this kind noted in an intact slot, or 0 if there is none."""
+    """Read the last durable batch number from `durable.mark`, or the commit index if `kind` selects
+    that. Return the highest value in an intact slot, or 0 if there is none.
+    """
     path = folder / FILE
     data = storage.read(path) if storage.exists(path) else b""
     found = 0

@@ -22,7 +22,7 @@ NO_PREALLOCATION = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENODEV, errn
 
 
 class Open(enum.Enum):
-    """How a file is opened; every kind of descriptor can be synced and closed."""
+    """The modes in which a file can be opened. Every mode allows syncing and closing."""
 
     READ = os.O_RDONLY
     UPDATE = os.O_RDWR  # an existing file
@@ -258,7 +258,7 @@ class BufferedWriter:
 
 
 class BufferedReader:
-    """Reads a file from its start in large steps."""
+    """Reads a file sequentially through a large buffer."""
 
     BUFFER_BYTES = 1 << 20
 

@@ -197,7 +197,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.durable_index = index  # the snapshot file itself is durable before this is called
 
     def trim(self, index: int) -> None:
-        """Forgets entries below `index` in memory; `index` becomes the base."""
+        """Drop the entries below `index` from memory. The entry at `index` becomes the sentinel."""
         count = index - self._log[0][1]
         if count > 0:
             self.log_bytes -= sum(len(entry[0]) for entry in self._log[:count])

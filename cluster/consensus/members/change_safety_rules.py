@@ -130,8 +130,10 @@ class Membership(RaftComponent):
         return found or self._roster.current.incarnation_from_folders or new_incarnation_id()
 
     def _unbound(self) -> dict[str, str]:
-        """Return the folder ids of unbound members that have acknowledged entries. A silent
-        connection may belong to an earlier process whose folder has since been emptied."""
+        """Return the data folder ids to record for members that have none in the configuration yet.
+        Only members that have acknowledged entries count: a silent connection may belong to an
+        earlier process whose folder has since been emptied.
+        """
         found = {}
         for member in self._roster.current.members:
             answers = member.id == self._config.node_id or self._replicator.acked(member.id) > 0

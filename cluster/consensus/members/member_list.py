@@ -165,7 +165,9 @@ def with_member(old: MemberList, node_id: str, standing: Standing) -> MemberList
 
 
 def without_member(old: MemberList, node_id: str) -> MemberList:
-    """Return the configuration without a member, or without a possible rival."""
+    """Return the configuration without this node, which is either a member or a node that a forced
+    failover left out (see `Layout.possible_rivals`).
+    """
     member = old.find(node_id)
     if node_id in (old.layout or NO_LAYOUT).possible_rivals:
         return _next(_without_rival(old, node_id), old.members)
@@ -207,8 +209,10 @@ def with_layout(old: MemberList, layout: Layout) -> MemberList:
 
 
 def founded(old: MemberList, founding: Founding) -> MemberList:
-    """Return the first configuration of a new generation, which has only the founders and guests.
-    This is not a single step. It ends a switchover, and lifts the lease, as no standby is left."""
+    """Return the first configuration after a failover, which has only the new voters (founders) and
+    the guests (see `Layout`). Unlike other changes, it may replace several voters at once. It ends
+    a switchover, and lifts the lease, as no standby is left.
+    """
     voters = tuple(
         Member(m.id, "voter", m.folder) for m in old.members if m.id in founding.founders
     )
@@ -226,7 +230,7 @@ def founded(old: MemberList, founding: Founding) -> MemberList:
 
 
 def _layout_of(old: MemberList, rest: tuple[Member, ...]) -> Layout | None:
-    """Return the layout without the members that are not in `rest`."""
+    """Return the configuration's region data (`Layout`), limited to the members in `rest`."""
     if old.layout is None:
         return None
     ids = {member.id for member in rest}

@@ -29,7 +29,8 @@ def generation_of(term: int) -> int:
 
 
 class Founding(msgspec.Struct, frozen=True, array_like=True):
-    """The start of a generation, which inherits the founder's log up to the index `cut`.
+    """The record of a failover, which starts (founds) a new generation. The generation inherits the
+    log of the candidate (the founder) up to the index `cut`.
 
     The founder knew that the entries up to `committed` were committed. `tail` identifies the later
     ones: it has a (first index, term) pair for each of their terms. If there are none, it has the
@@ -54,8 +55,9 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
         return generation_of(self.term)
 
     def inherits(self, index: int, term: int) -> bool:
-        """Return whether the new generation has this committed entry of the previous one, or of a
-        rival."""
+        """Return whether this failover kept an entry that was committed in the previous generation,
+        or in a region that failed over at the same time (a rival).
+        """
         if generation_of(term) >= self.generation:
             return False
         if index <= self.committed:
@@ -64,25 +66,30 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
         return index <= self.cut and terms[-1:] == [term]
 
     def ends_in(self, term: int) -> bool:
-        """Return whether the entry at the cut has this term. A restore does not record that."""
+        """Return whether the last entry that the failover kept has this term. Always True after a
+        restore, which does not record the term.
+        """
         return not self.tail or self.tail[-1][1] == term
 
     def is_rival_of(self, other: Founding) -> bool:
-        """Return whether two regions have founded the same generation. Two attempts of one region
-        are no rivals, because Raft commits only one of them."""
+        """Return whether this and `other` are competing failovers of two regions to the same
+        generation. Two attempts of one region are no rivals, because Raft commits only one of them.
+        """
         return self.generation == other.generation and not {*self.founders} & {*other.founders}
 
 
 def rivals_in(
     own: tuple[Founding, ...], theirs: tuple[Founding, ...]
 ) -> tuple[Founding, Founding] | None:
-    """Return the first founding of each history at which the two histories differ, or None."""
+    """Return the first pair of competing failovers in two nodes' failover histories, or None."""
     return next(((one, other) for one in own for other in theirs if one.is_rival_of(other)), None)
 
 
 def precedence(history: tuple[Founding, ...], rival: Founding) -> tuple[int, int, tuple[str, ...]]:
-    """Return the key by which the greatest of rival histories survives. Clients never return to a
-    lower generation, and the later failover has issued the larger fencing tokens."""
+    """Return the sort key that decides which of two regions survives if both have failed over. The
+    greater key wins, because clients never return to a lower generation, and the later failover has
+    issued the larger fencing tokens.
+    """
     return history[-1].generation, rival.at_ms, rival.founders
 
 

@@ -71,7 +71,9 @@ class PeerRejections(RaftComponent):
         }
 
     def successor(self) -> str | None:
-        """Return a peer to transfer leadership to because of doubters, at most every 5 s."""
+        """Return a peer to take over leadership because other peers reject this leader's data
+        folder, or None. A peer is returned at most every 5 s.
+        """
         at = now()
         is_due = self._engine.is_leader and at - self._gave_way_at > GIVE_WAY_AGAIN_S
         if (

@@ -53,7 +53,9 @@ INTRODUCE_LOG_S = 10.0
 # When the set is full, the oldest connection of the source with the most connections is evicted. A
 # flood from a few addresses thus evicts only its own connections, and members can still connect.
 def source_of(address: str) -> str:
-    """Return the source that an address counts as: its IPv4 address or its IPv6 /64 network."""
+    """Return the key under which connections from an address are counted: the IPv4 address, or the
+    IPv6 /64 network.
+    """
     try:
         ip = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
@@ -203,7 +205,7 @@ class Mesh:
         self._listener.bind()
 
     def release(self) -> None:
-        """Gives the port back when the start fails later on."""
+        """Close the port that `bind` opened, because a later step of start-up has failed."""
         self._listener.release()
 
     async def introduce(self) -> bytes:

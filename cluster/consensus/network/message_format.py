@@ -180,8 +180,10 @@ class Refusal(msgspec.Struct, tag=20, array_like=True, frozen=True):
 
 
 class Survey(msgspec.Struct, tag=40, array_like=True, frozen=True):
-    """Asks a member for a `SurveyReply`. With `lease_ms`, the leader also asks for the lease.
-    `stamp_ms` is the sender's monotonic time."""
+    """Asks a member for its log position and its readiness for a failover (`SurveyReply`). With
+    `lease_ms`, the leader also asks for the standby lease. `stamp_ms` is the sender's monotonic
+    time.
+    """
 
     stamp_ms: int
     own_term: Natural
@@ -189,9 +191,12 @@ class Survey(msgspec.Struct, tag=40, array_like=True, frozen=True):
 
 
 class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
-    """A member's state. `generation` is that of its configuration, and `silent_ms` is the time
-    since it heard a leader. While it `must_wait`, it votes for no founding. `successor` is the
-    region that may fail over, according to its configuration."""
+    """A member's log position and readiness for a failover, in reply to a `Survey`.
+
+    `generation` is that of its configuration, and `silent_ms` is the time since it heard a leader.
+    While it `must_wait`, it votes for no failover. `successor` is the region that may fail over,
+    according to its configuration.
+    """
 
     survey: Survey
     grants: bool
@@ -207,8 +212,9 @@ class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
 
 
 class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):
-    """Tells a member to found a generation with the members of `region`. The operator `by` asked
-    for that at the wall-clock time `at_ms`."""
+    """Tells a member to start the failover election that makes the members of `region` the voters
+    of a new generation. The operator `by` asked for that at the wall-clock time `at_ms`.
+    """
 
     new_term: Natural
     region: str
@@ -217,7 +223,7 @@ class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):
 
 
 class FoundingAsk(msgspec.Struct, tag=43, array_like=True, frozen=True):
-    """Asks for a vote for the last of these foundings."""
+    """Requests a vote in a failover election. The last of `foundings` is the proposed failover."""
 
     foundings: tuple[Founding, ...]
 
@@ -227,7 +233,7 @@ class FoundingVote(msgspec.Struct, tag=44, array_like=True, frozen=True):
 
 
 class Founded(msgspec.Struct, tag=45, array_like=True, frozen=True):
-    """Announces the cluster's committed foundings, oldest first."""
+    """Announces the cluster's committed failovers, oldest first."""
 
     foundings: tuple[Founding, ...]
 
@@ -265,7 +271,9 @@ _decode = msgspec.msgpack.Decoder[Message](Message).decode
 
 @dataclass(frozen=True)
 class Blob:
-    """Opaque bytes in write parts with their CRC, so that two followers cost one encoding."""
+    """The binary payload of a frame, such as log entries, as a list of buffers with their CRC. It
+    is encoded once and sent to several followers.
+    """
 
     parts: tuple[bytes, ...]
     size: int

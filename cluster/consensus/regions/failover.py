@@ -210,9 +210,12 @@ def _next_term(own: Replies) -> int:
 
 
 def _order_founding(core: Core, order: FoundNow, own: Replies, *, by_commit: bool) -> None:
-    """Tell the member with the most complete log to found. After a change of leader, the log with
-    the latest term may lack an entry that another member knows to be committed. That member then
-    refuses its vote, so every second attempt chooses by the commit index."""
+    """Tell the member with the most complete log to start the failover election.
+
+    After a change of leader, the log with the latest term may lack an entry that another member
+    knows to be committed. That member then refuses its vote, so every second attempt chooses by the
+    commit index.
+    """
 
     def completeness(peer: str) -> tuple[int, int, int, int, str]:
         reply = own[peer]

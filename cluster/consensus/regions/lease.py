@@ -28,7 +28,9 @@ NO_LEASE = "the standby lease has expired"
 
 
 class Lease(RaftComponent):
-    """Both sides of the lease. `period_ms` is 0 if the cluster has none."""
+    """The standby lease, which stops the old primary before a failover. The leader collects grants,
+    and the other members give them. `period_ms` is 0 if the cluster has no lease.
+    """
 
     def __init__(self, shared: Shared, election: Election) -> None:
         super().__init__(shared)
@@ -109,6 +111,6 @@ class Lease(RaftComponent):
         return now() - max(self._election.last_contact, self._granted_at)
 
     def wait_s(self) -> float:
-        """Return how much longer this node refuses to vote for a founding."""
+        """Return how much longer this node refuses to vote for a failover."""
         needed_s = max(SILENCE_MIN_S, self.period_ms / 1000 * (1 + DRIFT))
         return max(0.0, needed_s - self.silent_s())

@@ -25,14 +25,15 @@ logger = logging.getLogger("quorate.consensus.founding")
 
 
 def later_than(own: MemberList, foundings: tuple[Founding, ...]) -> list[Founding]:
-    """Return the foundings that came after the last one in the configuration `own`."""
+    """Return the failovers in `foundings` that are newer than those in the configuration `own`."""
     known = (own.layout or NO_LAYOUT).foundings
     return [each for each in foundings if not known or each.term > known[-1].term]
 
 
 def has_more_than(journal: Journal, commit: int, founding: Founding) -> bool:
-    """Return whether a log of the previous generation has entries that the founding gives up and
-    that this node may have applied. After a restart, that can be more than `commit`."""
+    """Return whether the failover `founding` would discard entries that this node may have applied.
+    After a restart, those can reach beyond `commit`.
+    """
     if not founding.inherits(commit, journal.term_at(commit) or 0):
         return True
     at_cut, after_cut = journal.term_at(founding.cut), journal.term_at(founding.cut + 1)
@@ -44,8 +45,9 @@ def has_more_than(journal: Journal, commit: int, founding: Founding) -> bool:
 
 
 class Founder(RaftComponent):
-    """The candidate and the voter of a founding. A node does neither unless `may_leave()` says that
-    it is free to leave its generation."""
+    """Runs the failover election on one node, as the candidate or as a voter. A node is neither
+    unless `may_leave()` says that it is free to leave its generation.
+    """
 
     def __init__(self, shared: Shared, may_leave: Callable[[], bool]) -> None:
         super().__init__(shared)
@@ -54,7 +56,9 @@ class Founder(RaftComponent):
         self._votes: set[str] = set()
 
     def begin(self, order: FoundNow, founders: tuple[str, ...], rank: int) -> None:
-        """Stand as the candidate, if this node may. Success shows in the roster."""
+        """Start a failover election with this node as the candidate, if it may. On success, the new
+        configuration appears in the roster.
+        """
         node_id, journal, current = self._config.node_id, self._journal, self._roster.current
         term = order.new_term
         if node_id not in founders or not self._may_vote_in(term):

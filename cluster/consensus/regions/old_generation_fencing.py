@@ -50,7 +50,9 @@ def fenced_text(founding: Founding, folder: object, node_id: str) -> str:
 
 
 class Fencing(RaftComponent):
-    """Announces committed foundings and acts on announcements. `fail(reason)` stops this node."""
+    """Announces committed failovers to peers, and stops this node, with `fail(reason)`, if an
+    announced failover has excluded it.
+    """
 
     def __init__(self, shared: Shared, fail: Callable[[str], None]) -> None:
         super().__init__(shared)
@@ -65,7 +67,7 @@ class Fencing(RaftComponent):
             self._send_queue.send(peer, Founded(self._announced))
 
     def announce(self) -> None:
-        """Tell all peers about a founding that has been committed since the last call."""
+        """Tell all peers about a failover that has been committed since the last call."""
         layout = self._roster.at(self._engine.applied_index).layout or NO_LAYOUT
         if layout.foundings != self._announced:
             self._announced = layout.foundings

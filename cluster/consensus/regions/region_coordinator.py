@@ -48,7 +48,8 @@ LAG_SAMPLES_MAX = 4096
 
 
 class Regions(RaftComponent):
-    """The regions as one node sees them.
+    """Coordinates one node's multi-region features: standby lag, switchover, the lease, failover
+    and fencing.
 
     The owner sets `is_allowed`, which says whether all members understand a `Layout`, and
     `obstacle`, the reason why this node could not do a leader's work.
@@ -103,12 +104,14 @@ class Regions(RaftComponent):
 
     @property
     def has_left_generation(self) -> bool:
-        """True if this node's term is of a generation whose founding is not in its log yet."""
+        """True if this node's term belongs to a failover that is not in its log yet."""
         return generation_of(self._engine.term) > self._roster.current.generation
 
     @property
     def is_bound(self) -> bool:
-        """False while a node that has joined replays the log from before its own membership."""
+        """True if the configuration records this node with its data folder. False while a node that
+        has joined replays the log from before its own membership.
+        """
         own = self._config.node_id
         return self._roster.current.has_bound(own, self._network.folder(own))
 
@@ -142,7 +145,9 @@ class Regions(RaftComponent):
                 self.lease.extend()
 
     def survey(self) -> int:
-        """Ask all members, and return the stamp that their `replies` will have."""
+        """Ask all members for their log position and readiness for a failover. Return the timestamp
+        by which their `replies` can be recognized.
+        """
         engine, stamp_ms = self._engine, int(now() * 1000)
         message = Survey(stamp_ms, engine.term, self.lease.period_ms if engine.is_leader else 0)
         self.replies = {peer: r for peer, r in self.replies.items() if peer in self._roster.others}
@@ -173,7 +178,9 @@ class Regions(RaftComponent):
             self.lease.granted(peer, min(survey.stamp_ms / 1000, now() - self.lag.seconds(peer)))
 
     def obstacle_of(self, peer: str) -> str:
-        """Return why a member should not vote. A problem that the leader shares does not count."""
+        """Return the problem that a member has reported and that keeps it from becoming a voter, or
+        "". A problem that the leader shares does not count.
+        """
         reply = self.replies.get(peer)
         return reply.obstacle if reply is not None and reply.obstacle != self.obstacle else ""
 
@@ -265,7 +272,9 @@ class Regions(RaftComponent):
         self._change(replace(layout, lease_ms=lease_ms), callback)
 
     def unaware_of(self, index: int) -> list[str]:
-        """Return the members that lack this entry, of each region in which no majority has it."""
+        """Return the members that keep the entry at `index` from being on a majority of the disks
+        in every region.
+        """
         found = []
         for region in self.layout.names:
             members = self.layout.members_in(region)

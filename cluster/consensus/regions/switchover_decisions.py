@@ -46,9 +46,12 @@ def with_successor(layout: Layout, voters: tuple[str, ...]) -> Layout:
 
 
 class Placement(RaftComponent):
-    """Makes the automatic changes that concern regions. `meta_of(peer)` returns what a peer said
-    about itself when it connected. `named_guests()` returns the nodes that the state machine wants
-    as guests (see `Layout`)."""
+    """Makes the leader's automatic changes for regions: records each member's region, carries out a
+    switchover, and moves leadership to the preferred region.
+
+    `meta_of(peer)` returns what a peer said about itself when it connected. `named_guests()`
+    returns the nodes that the state machine wants as guests (see `Layout`).
+    """
 
     def __init__(self, shared: Shared, membership: Membership, replicator: Replicator) -> None:
         super().__init__(shared)

@@ -141,7 +141,7 @@ class Replicator(RaftComponent):
         return min((index for index in found if index >= self._journal.first_index), default=None)
 
     def trust(self, index: int) -> None:
-        """Resume sending a suspect snapshot, whose local file turned out to be intact."""
+        """Resume sending a snapshot that a follower rejected, because the local file is intact."""
         for progress in self._progress.values():
             if progress.sender is not None and progress.sender.index == index:
                 progress.sender.is_suspect = False
@@ -248,9 +248,10 @@ class Replicator(RaftComponent):
     # Answers -------------------------------------------------------------------------------
 
     def try_record_ack(self, peer: str, epoch: int, message: AppendReply) -> bool:
-        """Record an acknowledgement that needs no run: its entries are already committed and there
-        is nothing to send. That covers heartbeat replies and the slower followers. Otherwise return
-        False."""
+        """Record an acknowledgement without a full `Core.run()`, if its entries are already
+        committed and there is nothing to send. That covers heartbeat replies and the slower
+        followers. Otherwise return False.
+        """
         progress = self._progress.get(peer)
         if (
             progress is None

@@ -37,8 +37,10 @@ def write_successor(
     origin: bytes,
     chunks: Iterable[bytes],
 ) -> None:
-    """Write the log with which the node starts next. The arguments are those of `bootstrap`. Raises
-    ConsensusStartError or OSError."""
+    """Write the snapshot and empty journal of a new cluster into a subfolder, for the node to
+    switch to at its next start. The arguments are those of `bootstrap`. Raises ConsensusStartError
+    or OSError.
+    """
     draft = data / DRAFT_FOLDER
     _remove(draft)
     with new_folder(draft, node_id) as folder:
@@ -50,8 +52,9 @@ def write_successor(
 
 
 def adopt_successor(data: Path) -> None:
-    """Replace the node's log with its successor, if one was written. Call this before the node
-    opens its log. Raises ConsensusStartError or OSError."""
+    """Replace the node's log with the new cluster's, if `write_successor` has written one. Call
+    this before the node opens its log. Raises ConsensusStartError or OSError.
+    """
     successor = data / SUCCESSOR_FOLDER
     if not successor.is_dir():
         return

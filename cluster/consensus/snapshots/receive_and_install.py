@@ -258,7 +258,7 @@ class SnapshotReceiver:
 
     @property
     def is_receiving(self) -> bool:
-        """A snapshot is on its way, or being verified and loaded."""
+        """True while a snapshot is being received, verified or loaded."""
         return self._is_verifying or self._descriptor >= 0
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk, data: bytes) -> int:

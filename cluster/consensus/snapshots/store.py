@@ -59,7 +59,7 @@ class SnapshotStore:
         return read_members(self.storage, snapshot, self.cluster_id)
 
     def validate(self, snapshot: SnapshotFile) -> None:
-        """Reads it once; SnapshotFileError or OSError if it is not intact."""
+        """Verify a whole snapshot file. Raises SnapshotFileError or OSError if it is not intact."""
         self.validate_as(snapshot.path, snapshot.index, snapshot.term)
 
     def validate_as(self, path: Path, index: int, term: int) -> None:
