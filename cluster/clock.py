@@ -151,9 +151,9 @@ class Change:
 class Votes:
     """The latest readings of the other voters' clocks.
 
-    `others_ms` holds their bases, `voters` is the total number of voters, and `own_votes` says
-    whether this node is one. All readings were requested at elapsed time `since_ms` or later.
-    `trust` is parallel to `others_ms`; empty means that all are steady.
+    `others_ms` holds their bases (wall time minus elapsed time), `voters` is the total number of
+    voters, and `own_votes` says whether this node is one. All readings were requested at elapsed
+    time `since_ms` or later. `trust` is parallel to `others_ms`; empty means that all are steady.
     """
 
     others_ms: tuple[int, ...] = ()
@@ -174,9 +174,10 @@ class Votes:
 
 
 class WallTime:
-    """Tracks how long a wall clock has run at its current base.
+    """Tracks how long the wall clock has run without a jump, to decide how far to trust it.
 
-    A clock that jumps back to an earlier base regains the trust that it had there.
+    A jump changes the clock's base (wall time minus elapsed time). A clock that jumps back to an
+    earlier base regains the trust that it had there.
     """
 
     def __init__(self, bound_ms: int, wait_ms: int) -> None:
@@ -198,8 +199,9 @@ class WallTime:
             self._has_jumped = True
 
     def _known_ms(self, base_ms: int) -> int:
-        """Return how long the clock ran at this base earlier. The stored durations are
-        cumulative."""
+        """Return how long the wall clock ran earlier at this offset from elapsed time. The stored
+        durations are cumulative.
+        """
         stays = (
             ms for known_ms, ms in self._earlier_bases if abs(known_ms - base_ms) <= self._bound_ms
         )
@@ -212,7 +214,8 @@ class WallTime:
 
 
 def agreement(own_ms: int, votes: Votes, bound_ms: int) -> int | None:
-    """Return the base that more than half of the voters agree on, or None.
+    """Return the clock base (wall time minus elapsed time) that more than half of the voters agree
+    on, or None.
 
     The result is None without a reading from another member, because a clock cannot confirm
     itself.
@@ -229,8 +232,9 @@ def agreement(own_ms: int, votes: Votes, bound_ms: int) -> int | None:
 
 
 class Guard:
-    """Decides one node's time. Call `read` for every clock reading, and `compare_with_peers` when
-    readings from other members arrive."""
+    """Decides whether a node follows its wall clock or rejects a jump of it. Call `read` for every
+    clock reading, and `compare_with_peers` when readings from other members arrive.
+    """
 
     def __init__(self, bound_ms: int, wait_ms: int = WAIT_MS) -> None:
         self.bound_ms = bound_ms

@@ -76,7 +76,7 @@ COPIED_TOO = ("expires_at", "total_timeout_seconds", "description", "metadata", 
 
 
 class LostJob(msgspec.Struct):
-    """A job that the old primary created or ended after the cut.
+    """A job that the old primary created or ended in log entries that the failover discarded.
 
     `status` is its last status there. `action` says what became of it, or what the operator must
     do: `exported`, `finished`, `expired`, `runs_again`, `recreated`, `lost_workflow` or `manual`.
@@ -92,8 +92,10 @@ class LostJob(msgspec.Struct):
 
 
 class LostWorkflow(msgspec.Struct):
-    """A workflow that a client submitted after the cut. `job_ids` are the jobs of its steps.
-    `action` is `exported`, `finished`, `recreated` or `manual`, as for a job."""
+    """A workflow that a client submitted in log entries that the failover discarded. `job_ids` are
+    the jobs of its steps. `action` is `exported`, `finished`, `recreated` or `manual`, as for a
+    job.
+    """
 
     workflow_id: str
     name: str
@@ -105,7 +107,9 @@ class LostWorkflow(msgspec.Struct):
 
 
 class Losses:
-    """Collects the losses while the lost entries are applied to `state`."""
+    """Collects the jobs and workflows that a failover lost, by applying the discarded log entries
+    to `state`.
+    """
 
     def __init__(self, state: State, keys: TenantKeys, generation: int) -> None:
         self._state = state
@@ -288,7 +292,9 @@ class Losses:
 
 
 class Folder(NamedTuple):
-    """The end of a data folder's log, and the foundings in it. Greater is more advanced."""
+    """A summary of one data folder: its last log position and the failovers that it knows. The
+    folder with the most advanced log compares greatest.
+    """
 
     term: int
     last_index: int
@@ -317,8 +323,10 @@ def _read(path: Path) -> Folder:
 
 
 def _founding_after(best: Folder, folders: Sequence[Path], known: Sequence[Founding]) -> Founding:
-    """Return the first founding that the log in `best` is not part of. The foundings that the
-    cluster reports come before the fence marks, because a mark may be that of a defeated rival."""
+    """Return the first failover that left the log in `best` behind. The failovers that the cluster
+    reports take precedence over the folders' `fenced` files, which may name a competing failover
+    that was defeated.
+    """
     marks = [path for folder in folders if (path := folder / FENCED_FILE).is_file()]
     marked = [msgspec.json.decode(path.read_bytes(), type=FenceMark).founding for path in marks]
     foreign = [

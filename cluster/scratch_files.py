@@ -112,9 +112,10 @@ class Spilled:
 
 
 class Scratch:
-    """The scratch files of one user, in `folder` or else in the system's temporary folder. Nothing
-    is created before the first write. `on_broken(why)` is called when a read fails, in the thread
-    that reads."""
+    """Writes values to a set of scratch files, in `folder` or else in the system's temporary
+    folder. Nothing is created before the first write. `on_broken(why)` is called when a read fails,
+    in the thread that reads.
+    """
 
     def __init__(
         self, folder: Path | None = None, on_broken: Callable[[str], object] = lambda why: None

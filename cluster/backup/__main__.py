@@ -106,8 +106,9 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
 
 
 def _verified(bundle: Bundle, target: Target | None, *, is_asked: bool) -> dict[str, Any]:
-    """Verify the backup and report how far the kept log extends it. A faulty log raises BackupError
-    if the user asked about the log (`is_asked`), and otherwise only prints a warning."""
+    """Verify the backup and report how far the archived log extends it. A faulty log raises
+    BackupError if the user asked about the log (`is_asked`), and otherwise only prints a warning.
+    """
     result, state = verify(bundle)
     figures = _figures(result)
     if target is None:

@@ -36,7 +36,7 @@ class LogExtent:
 
 
 def reach(state: State, index: int, cluster_id: str, target: Target) -> LogExtent:
-    """Replay the kept log onto `state`, which is at `index`, and report how far it got."""
+    """Replay the archived log onto `state`, which is at `index`, and report how far it got."""
     entries, trouble = 0, ""
     try:
         for step in replay_to_the_end(state, index, cluster_id, target):
@@ -49,8 +49,9 @@ def reach(state: State, index: int, cluster_id: str, target: Target) -> LogExten
 
 
 def _missing_before(state: State, index: int, target: Target) -> str:
-    """Return an error message if the kept log ends before the backup, or else "". In that case an
-    unknown amount of later log is missing too."""
+    """Return an error message if the archived log ends before the backup, or else "". In that case
+    an unknown amount of later log is missing too.
+    """
     newest: tuple[int, int, bytes] | None = None
     for file in readable_files(target.folder):
         for entry in read_entries(file.path):

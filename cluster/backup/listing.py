@@ -177,7 +177,7 @@ def earlier_backup_with_more_history(
 
 
 def has_log(text: str) -> bool:
-    """Return whether a folder or URL contains kept log files."""
+    """Return whether a folder or URL contains archived log files."""
     try:
         names = (
             Store(text).sizes()

@@ -47,8 +47,9 @@ FOLLOWS, DOES_NOT_FOLLOW = b"yes", b"no"
 
 @dataclass(frozen=True)
 class Target:
-    """The kept log to replay, and the index or time at which to stop (0 means no limit).
-    `fetched_from` is the URL from which `folder` was downloaded, if any."""
+    """The archived log to replay, and the index or time at which to stop (0 means no limit).
+    `fetched_from` is the URL from which `folder` was downloaded, if any.
+    """
 
     folder: Path
     index: int = 0
@@ -61,7 +62,7 @@ class Target:
 
 
 class _Stamp(msgspec.Struct, array_like=True, frozen=True):
-    """A batch with its commands left undecoded."""
+    """A log entry's batch with its commands left undecoded, for reading its time cheaply."""
 
     epoch: int
     now_ms: int
@@ -78,7 +79,7 @@ def stamp_ms(entry: bytes) -> int:
 
 
 class KeptLog:
-    """Appends entries to the kept log files in one folder. It is thread-safe."""
+    """Appends entries to the archived log files in one folder. It is thread-safe."""
 
     def __init__(self, folder: Path, writer: str = "") -> None:
         """Create a writer. `writer` (16 hex digits, random by default) separates the files of
@@ -144,7 +145,7 @@ def _write_all(file: int, data: bytes) -> None:
 
 
 class KeptFile(NamedTuple):
-    """A kept log file, with the first index and writer id from its name."""
+    """An archived log file, with the first index and writer id from its name."""
 
     first: int
     writer: str
@@ -152,14 +153,16 @@ class KeptFile(NamedTuple):
 
 
 def kept_files(folder: Path) -> list[KeptFile]:
-    """List the kept log files, sorted by first index. Raises OSError."""
+    """List the archived log files, sorted by first index. Raises OSError."""
     matches = ((NAME.fullmatch(path.name), path) for path in folder.iterdir())
     return sorted(KeptFile(int(match[1]), match[2], path) for match, path in matches if match)
 
 
 def readable_files(folder: Path) -> list[KeptFile]:
-    """List the kept log files, including copies such as `log-... (1).kept` and `log-....kept.gz`.
-    Each copy counts as a separate writer, because it may be incomplete. Raises OSError."""
+    """List the archived log files, including copies such as `log-... (1).kept` and
+    `log-....kept.gz`. Each copy counts as a separate writer, because it may be incomplete. Raises
+    OSError.
+    """
     files = kept_files(folder)
     known = {file.path for file in files}
     matches = ((COPY.search(path.name), path) for path in folder.iterdir() if path not in known)
@@ -229,7 +232,8 @@ def utc(at_ms: int) -> str:
 
 
 def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
-    """Apply the kept log to `state`, which is at `index`, up to the target, and yield each entry.
+    """Apply the archived log to `state`, which is at `index`, up to the target, and yield each
+    entry.
 
     Raises BackupError if the log has a gap or does not reach the target.
     """
@@ -266,8 +270,9 @@ def replay(state: State, index: int, target: Target) -> Iterator[Replayed]:
 
 
 def _set_back_after(target: Target, position: int, setbacks: int) -> int:
-    """Return the index of the first later entry that a rewind of cluster time put back at or before
-    the target, or 0 if there is none."""
+    """Return the index of the first entry after `position` whose time is not after the target's,
+    because the cluster's time was set back in between. Return 0 if there is none.
+    """
     for later, _, entry in kept_entries(target.folder, position):
         stamp = _decode_stamp(entry)
         if stamp.setbacks > setbacks and stamp.now_ms <= target.at_ms:

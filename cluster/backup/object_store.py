@@ -324,8 +324,9 @@ def local_copy(text: str, folder: Path) -> Path:
 
 
 def fetched_log(text: str, folder: Path, after: int) -> Path:
-    """Return a local folder with the kept log after index `after`, downloading it if needed. Raises
-    BackupError, also if there is no log."""
+    """Return a local folder with the archived log after index `after`, downloading it if needed.
+    Raises BackupError, also if there is no log.
+    """
     try:
         if not is_address(text):
             _require_log(text, [path.name for path in Path(text).iterdir()])

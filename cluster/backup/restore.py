@@ -102,8 +102,8 @@ def restore(
 ) -> Restored:
     """Restore a backup into `settings.data`, for one of the initial members of a new cluster.
 
-    If `target` is given, the kept log is replayed up to it. New fencing tokens will be larger than
-    `fence_above`. Raises BackupError and then leaves the folder as it was.
+    If `target` is given, the archived log is replayed up to it. New fencing tokens will be larger
+    than `fence_above`. Raises BackupError and then leaves the folder as it was.
     """
     bundle.check()
     steps = StepStore(_scratch_folder(settings.data))
@@ -161,7 +161,7 @@ def _roll_forward(
     level_max: int,
     step_store: StepStore,
 ) -> _RolledForward:
-    """Restore the history, replay the kept log, and detach the state from its old cluster."""
+    """Restore the history, replay the archived log, and detach the state from its old cluster."""
     entries = 0
     try:
         if bundle.has(HISTORY):
@@ -185,8 +185,9 @@ def _roll_forward(
 
 
 def _origin(bundle: Bundle, index: int, ids_skipped: int, state: State) -> bytes:
-    """Return a hash that is equal for members restored to the same state. It includes the changes
-    that earlier releases do not make, so that members with different states cannot share a log."""
+    """Return a hash that identifies the restored state, so that members that were restored
+    differently reject each other. It also covers the changes that earlier releases do not make.
+    """
     words = [bundle.manifest.parts[STATE].sha256, str(index), str(ids_skipped)]
     if state.awaits_incarnation:
         words.append(f"level {state.level}")
@@ -230,15 +231,18 @@ def is_quiet(state: State) -> bool:
 
 
 def allows_fencing(level_max: int) -> bool:
-    """Return whether this bound on the feature level (0: none) lets fencing tokens follow the
-    clock."""
+    """Return whether the limit `level_max` (0: none) permits the feature level at which fencing
+    tokens follow the clock.
+    """
     return not level_max or level_max >= ISOLATION
 
 
 def detach(
     state: State, ids_skipped: int = IDS_SKIPPED, level_max: int = 0
 ) -> tuple[int, Sequence[Finished]]:
-    """Detach the state in place. Return the number of running jobs and those that are now dead.
+    """Prepare a restored state for a new cluster, in place: remove its workers, skip ids that the
+    old cluster may have issued, and pause alerts. Return the number of jobs that were running, and
+    the jobs that became dead letters.
 
     `level_max` limits the feature level (0: no limit). Changes that need a higher level are
     skipped, so that an earlier release can run the restored cluster.

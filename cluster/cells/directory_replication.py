@@ -173,8 +173,10 @@ class Subscriber:
         self.is_stuck = False  # The copies differ, and neither has the higher version.
 
     async def poll(self, urls: tuple[str, ...]) -> bool:
-        """Ask `home` once, and commit what it returns. `urls` are the addresses of this cell's
-        nodes. Return whether the copy is now complete, and `home` is sure of its own."""
+        """Fetch directory changes from the cell `home` once, and commit them. `urls` are the
+        addresses of this cell's nodes. Return whether the copy is now complete and `home`'s own
+        directory is confirmed, which it may not be after a restore.
+        """
         state = self._state()
         await Slices(self._clock).run(self._directory.refresh(state))
         own = tables.cells(state).find(tables.own_cell(state))
@@ -244,7 +246,9 @@ class SyncAnswer(Struct):
 
 
 class Difference(Struct):
-    """The commands that bring a cell up to date, and the rows in which it is ahead of `home`."""
+    """The result of comparing a cell's directory with `home`'s: the commands that bring the cell up
+    to date, and the rows that are newer in the cell.
+    """
 
     commands: list[CopyDirectory]
     cells: list[Cell]
@@ -258,16 +262,20 @@ def name_of(row: Row) -> str:
 
 
 def bucket_of(row: Row) -> int:
-    """Return a row's bucket. A tenant's keys share the bucket of its placement, so a cell never
-    gets a key before it knows where the tenant lives."""
+    """Return the hash bucket of a directory row. Cells compare directories bucket by bucket. A
+    tenant's keys share the bucket of its placement, so a cell never gets a key before it knows
+    where the tenant lives.
+    """
     name = row.tenant if isinstance(row, Key) and row.tenant else name_of(row)
     return zlib.crc32(name.encode()) % BUCKETS
 
 
 class Directory:
-    """The rows of one state's directory by bucket, as they were at the last `refresh`.
+    """One cell's directory (cells, placements, API keys and sign-ons) in hash buckets with
+    checksums, so that two cells can find their differences cheaply.
 
-    `generation` grows whenever `refresh` finds that the directory may have changed.
+    It holds the rows as of the last `refresh`. `generation` grows whenever `refresh` finds that the
+    directory may have changed.
     """
 
     def __init__(self) -> None:
@@ -282,8 +290,9 @@ class Directory:
         return _CHECKSUMS.pack(*self._checksums)
 
     def refresh(self, state: State) -> Steps[None]:
-        """Take over the state's rows. Only the rows that changed are hashed again. The caller must
-        not use this object from another task until the generator has ended."""
+        """Update the buckets from the replicated state. Only the rows that changed are hashed
+        again. The caller must not use this object from another task until the generator has ended.
+        """
         keys = views.keys(state)
         sign_ons = {row.name: row for row in access_views.sign_ons(state).rows()}
         mark = keys.mark  # It is also replaced when a cell or a placement changes.
@@ -382,7 +391,9 @@ def _parts(rows: list[Any]) -> Iterator[tuple[Any, ...]]:
 
 
 def news_in(state: State, request: SyncRequest) -> CopyDirectory | None:
-    """Return the command with which `home` stores the rows in which a cell is ahead, if any."""
+    """Return the command with which `home` stores the directory rows that are newer in the polling
+    cell, or None if there are none.
+    """
     cells, placements = tables.cells(state), tables.placements(state)
     reported = (request.cell, *request.cells)
     command = CopyDirectory(

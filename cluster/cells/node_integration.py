@@ -145,7 +145,9 @@ class CellRuntime:
         return partial(self._publish, handler)
 
     async def _name_cell(self, handler: Handler, request: web.Request) -> web.StreamResponse:
-        """Tell the dashboard, drills and shared workers that there are cells."""
+        """Run the handler, and add a response header with this cell's name. It tells the dashboard,
+        drills and shared workers that there are cells.
+        """
         answer = await handler(request)
         answer.headers[OWN_CELL_HEADER] = self.name
         return answer
@@ -257,7 +259,9 @@ class CellRuntime:
         return CHECK_SECONDS if self.is_ready else RETRY_SECONDS
 
     def _may_lack_cells(self) -> bool:
-        """Return whether a restored `home` that knows no other cell may have been split since."""
+        """Return whether a restored `home` knows no other cell, although it may have been split
+        since its backup.
+        """
         state = self._raft.state
         is_expected = self._services.settings.restore_awaits_cells or splits(state).current
         return bool(is_expected) and len(tables.cells(state).active()) < 2
@@ -283,7 +287,10 @@ class CellRuntime:
             self._check_workers()
 
     async def confirm(self) -> None:
-        """Let this cell begin to work with the directory that it has. Raises ProblemError."""
+        """Mark a restored cell's directory as current, so that the cell may serve requests and
+        start jobs. First delete its data of tenants that now live in other cells. Raises
+        ProblemError.
+        """
         departed = await Slices(self._services.clock).run(departed_tenants(self._raft.state))
         if departed:
             log.warning(

@@ -267,7 +267,9 @@ _msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Part)
 
 
 class Choice:
-    """The cells that are still possible for one request, with the reason."""
+    """Narrows down which cells can serve one request, from the names and ids in it. It remembers
+    the reason for the error that a request spanning cells gets.
+    """
 
     def __init__(self, state: State, default: str) -> None:
         self._state = state
@@ -307,12 +309,16 @@ class Choice:
             self.allow(cells, f"the id {found[1]}")
 
     def follow_id(self, text: str) -> None:
-        """Let an id in the path decide. Names without a prefix then refer to the id's cell."""
+        """Narrow the choice to the cells that may hold an id from the URL path. Names without a
+        tenant prefix then refer to the id's cell.
+        """
         self.id(text)
         self._default = None
 
     def _holders(self, number: int) -> list[str]:
-        """Return the cell with this number and its descendants, without the removed ones."""
+        """Return the cells that may hold an id issued by the cell with this number: that cell and
+        those split from it, without the removed ones.
+        """
         family: dict[str, bool] = {}
         for row in sorted(tables.cells(self._state).rows(), key=lambda row: row.number):
             if row.number == number or row.parent in family:
@@ -320,7 +326,7 @@ class Choice:
         return [name for name, is_active in family.items() if is_active]
 
     def body(self, part: Part, *, defines_jobs: bool) -> None:
-        """Apply the names and ids in a decoded body."""
+        """Narrow the choice of cells by the names and ids in a decoded request body."""
         last = None
         for each in part if isinstance(part, list) else (part,):
             if isinstance(each, Names) and each != last:  # The jobs of a batch are mostly alike.

@@ -111,7 +111,9 @@ async def reserve(services: Services, name: str, reservation: Reservation) -> No
 
 
 async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
-    """Describe what would span the two cells, or return "" if nothing does."""
+    """Return a message that lists what still connects the moving tenants to the rest of the cell,
+    and so blocks the split. Return "" if nothing does.
+    """
     await services.raft.between_entries()
     found = at_once(find_crossings(services.raft.state, tenants))
     found += [each for each in _triggers(services, frozenset(tenants)) if each not in found]
@@ -126,8 +128,9 @@ async def crossings(services: Services, tenants: tuple[str, ...]) -> str:
 
 
 def _triggers(services: Services, moved: frozenset[str]) -> Iterator[str]:
-    """Find the rules and webhooks without a tenant whose jobs or follow-up jobs are on the other
-    side. The state machine cannot read encrypted ones. Raises KeyMissing."""
+    """Name the rules and webhooks without a tenant that the split would separate from the queues of
+    their jobs or follow-up jobs. The state machine cannot check encrypted ones. Raises KeyMissing.
+    """
     own = services.raft.state.tables
     rows: list[Rule | Hook] = [*own[Rules].rows(), *own[Hooks].rows()]
     for row in rows:
@@ -153,7 +156,9 @@ def _stranded_workers(services: Services, moved: frozenset[str]) -> list[str]:
 
 
 class Splitter:
-    """The leader's part. `waits_for` says why the split in progress has not taken its next step."""
+    """Runs on a cell's leader and carries out a split, which moves tenants into a new cell.
+    `waits_for` says why the split in progress has not taken its next step.
+    """
 
     def __init__(self, services: Services, peers: Peers) -> None:
         self._services = services
@@ -305,7 +310,9 @@ class Splitter:
             raise WaitError(reply.problem[1])
 
     async def _cut(self, command: SplitOff) -> None:
-        """Propose `SplitOff` in an entry of its own. If it succeeds, this task is cancelled."""
+        """Hand the tenants over to the new cell, by proposing `SplitOff` in a log entry of its own.
+        If that succeeds, this task is cancelled.
+        """
         results: asyncio.Queue[object] = asyncio.Queue()
         raw = msgspec.Raw(msgspec.msgpack.encode(command))
         self._raft.propose_raw([raw], lambda _, result: results.put_nowait(result))

@@ -15,7 +15,7 @@ M_ARENA_MAX = -8  # malloc.h
 
 
 class MallInfo(ctypes.Structure):
-    """`mallinfo2` of malloc.h."""
+    """The allocator statistics that glibc returns (`struct mallinfo2` of malloc.h)."""
 
     _fields_ = [
         (name, ctypes.c_size_t)
