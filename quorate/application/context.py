@@ -73,7 +73,7 @@ class Port(Protocol):
 
 
 class InProcess(Protocol):
-    """The worker's side of a durable function that runs in a pool process."""
+    """The interface through which the worker wakes a durable function in a pool process."""
 
     def poll(self) -> None:
         """Tells the process to check whether one of its waits is over."""
@@ -153,7 +153,7 @@ class Context(Calls):
         self.stop_reason: StopReason | None = None
         # The job was cancelled, but its function keeps the attempt to run its clean-up steps.
         self.is_cleaning_up = False
-        self.has_sent = False  # Whether `sending` can have anything.
+        self.has_sent = False  # Whether the attempt may have sent stream chunks.
         self._earlier_checkpoint = checkpoint
         self._work_done: WorkDone | None = None
         self._function: Function | None = None
@@ -165,7 +165,7 @@ class Context(Calls):
         self.offspring: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
         self._log: BoundedLog | None = None
         self._logger: JobLogger | None = None
-        self.told_progress: tuple[float | None, str | None] | None = None  # the latest
+        self.told_progress: tuple[float | None, str | None] | None = None  # the last report
 
     @property
     def job_id(self) -> str:
@@ -348,8 +348,8 @@ class Context(Calls):
         return self._done().step(name)
 
     def function(self) -> Function:
-        """Returns the engine that runs this attempt's steps and waits. Call it on the event
-        loop."""
+        """Returns this attempt's `Function`, which runs and replays its durable steps and waits. It
+        is created on first use. Call this on the event loop."""
         if self._function is None:
             from .durable.function_attempt import Function
 
@@ -399,9 +399,9 @@ class Context(Calls):
             leave(self, tasks)
 
     def joined(self) -> Collection[asyncio.Future[Any]] | None:
-        """Returns the futures that complete when the function's own thread ends, if that thread
-        waits for a durable call. None means that the thread is busy, so the function is not
-        idle."""
+        """Tells idle detection whether a plain function's thread only waits for a durable call.
+        Returns the futures that complete when such threads end, or None if the thread is busy. An
+        async function has no thread, so the result is empty."""
         return ()
 
     @property
@@ -468,7 +468,8 @@ class Context(Calls):
         self._port.report_log(self, text)
 
     def keep_log(self, text: str) -> None:
-        """Adds to the durable log only, without a live line."""
+        """Adds text to the log that is stored with the attempt's result, without sending it
+        live."""
         if self._log is None:
             self._log = BoundedLog()
         for line in () if self._function is None else self._function.held():
@@ -494,7 +495,8 @@ class Context(Calls):
 
     @property
     def is_crowded(self) -> bool:
-        """Whether many jobs wait for others at this worker."""
+        """Whether many jobs on this worker are waiting, in which case the jobs that this job
+        submits get top priority."""
         return getattr(self._port, "is_crowded", False)
 
     def begin_clean_up(self) -> None:

@@ -122,7 +122,8 @@ def _log_refusal(name: str, error: QuorateError) -> QuorateError:
 async def _store(
     app: Scheduler, client: Client, source: str, digests: Mapping[str, str], names: Sequence[str]
 ) -> list[QuorateError]:
-    """Stores these templates and returns the errors. Raises an error that applies to all of them.
+    """Stores these templates, and returns the errors of those that the cluster has refused. An
+    error that would affect every template, such as Unavailable, is raised instead.
 
     All workers start at once after a deploy. So each stores a few templates in random order, and
     then checks which ones are still missing.

@@ -171,8 +171,8 @@ def _is_object(value: Any) -> bool:
 
 @cache
 def _warn_of_positional_payload(owner: str, name: str) -> None:
-    """Warns, once per task, about a style from before `payload=`. If the value is untrusted, its
-    author controls the other arguments too."""
+    """Warns, once per task, that a positional object is treated as the whole payload, as it was
+    before `payload=` existed. If the object is untrusted, its author controls all arguments."""
     logger.warning(
         "task %s: the submitted object is treated as the whole payload, so its fields become "
         "the task's arguments, because the type of the parameter %s does not accept an object. "
@@ -184,7 +184,8 @@ def _warn_of_positional_payload(owner: str, name: str) -> None:
 
 @cache
 def _warn(owner: str, name: str) -> None:
-    """Warns only once per task, because untrusted values could otherwise flood the log."""
+    """Warns that a mapping is passed as one argument although it looks like the whole payload. It
+    warns once per task, because untrusted values could otherwise flood the log."""
     logger.warning(
         "task %s: the submitted mapping is passed as the argument %s, although it looks "
         "like the whole payload. To pass all arguments as one mapping, use payload=...",

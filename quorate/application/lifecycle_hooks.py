@@ -62,7 +62,8 @@ class Hooks:
         return hook
 
     def process_stop(self, hook: F) -> F:
-        """Registers a plain function that runs when such a process exits, unless it is killed."""
+        """Registers a plain function that runs when a process that runs jobs exits, unless the
+        process is killed."""
         self._process_stop.append(_plain(hook))
         return hook
 

@@ -81,7 +81,8 @@ def check_function(
 
 
 def _unreadable(function: Callable[..., Any], parameters: Iterable[inspect.Parameter]) -> list[Any]:
-    """Returns the annotations that cannot be decoded, whatever is defined later."""
+    """Returns the parameter types that neither msgspec nor pydantic can decode from JSON. The list
+    is empty if the annotations cannot be resolved yet."""
     with suppress(Exception):  # an unfinished type may raise anything
         hints = typing.get_type_hints(function)
         kinds = [
@@ -210,7 +211,8 @@ def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
 
 
 def with_sample_time(payload: Any) -> Any:
-    """Returns a schedule's payload as a run would get it, so that its types can be checked."""
+    """Fills a sample time into the placeholders of a schedule's payload, such as `{{
+    quorate.run_date }}`, so that the payload's types can be checked."""
     if not isinstance(payload, str | list | dict):
         return payload
     text = payloads.encode(payload)
@@ -236,7 +238,7 @@ def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
 
 
 def require_no_outbox(outbox: object) -> None:
-    """Raises TypeError if an outbox was given."""
+    """Raises TypeError if a workflow is submitted with `outbox=`, which only jobs support."""
     if outbox is not None:
         raise TypeError(
             "a workflow cannot commit with a transaction, but a job that starts it can: "

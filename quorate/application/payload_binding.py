@@ -103,7 +103,8 @@ def bind(takes: Parameters, hints: Hints, owner: str) -> Binding:
 
 
 def _one_first(alone: Bind, by_name: Bind, name: str, takes_object: bool) -> Bind:
-    """Returns the decoder for a function with one parameter."""
+    """Returns the payload decoder for a function with one parameter. It prefers to read the payload
+    as that argument, and also accepts an object of named arguments."""
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:

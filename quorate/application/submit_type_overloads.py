@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     A_contra = TypeVar("A_contra", contravariant=True)
 
     class ArgumentOf(Protocol[F_co]):
-        """A type that no value satisfies, because `__sizeof__` never returns a function."""
+        """The parameter type of the last, catch-all overload of `Like`, which keeps mypy's error
+        short. No value satisfies it, because `__sizeof__` never returns a function."""
 
         def __sizeof__(self) -> F_co: ...  # type: ignore[override]
 

@@ -29,8 +29,8 @@ SEEN = "_quorate_seen"  # set on an exception that the watchers have already see
 
 
 class Watcher(SubmissionWatcher):
-    """The base class of watchers. An exception in one of its methods is logged and affects no
-    job."""
+    """The base class of telemetry integrations (watchers), which observe submissions and jobs. An
+    exception in one of its methods is logged and affects no job."""
 
     def running(self, context: Context, task: Task[Any]) -> AbstractContextManager[Any]:
         """Returns a context manager that is entered around the task's function, in its thread or

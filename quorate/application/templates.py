@@ -137,7 +137,8 @@ def _root_tasks(flow: Flow) -> list[Task[Any]]:
 
 
 def _in_stable_order(value: Any) -> Any:
-    """Sorts a set. Its order differs between processes, and each order would be a new version."""
+    """Converts a set to a sorted list, and returns other values unchanged. A set's order differs
+    between processes, and each order would create a new version of the template."""
     return sorted(value, key=str) if isinstance(value, set | frozenset) else value
 
 

@@ -386,7 +386,8 @@ class Flow:
         return wire
 
     def _payload_for(self, step: Step, payload: Any) -> Any:
-        """Returns the payload that the step's parameters ask for. UNSET lets the server choose."""
+        """Builds a step's payload from its function's parameters: the run's input, or references to
+        an item or to the results of earlier steps. UNSET selects the server's default payload."""
         signature = step.task.signature()
         if not (names := signature.names):
             return None

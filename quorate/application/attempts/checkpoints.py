@@ -53,7 +53,8 @@ class WorkDone:
 
     @property
     def state(self) -> Any:
-        """The value that was last passed to `keep`."""
+        """The job's checkpointed value, which `keep` has last saved in this or an earlier
+        attempt."""
         return self._saved.state
 
     def keep(self, state: Any) -> None:

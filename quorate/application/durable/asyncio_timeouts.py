@@ -31,7 +31,7 @@ PASSED_ON_BY = ("outer", "waiter")  # Variables of the callbacks of `gather`, `s
 
 
 def may_be_awaited(task: Task) -> bool:
-    """Returns False if `with_awaiters` would certainly find no other task."""
+    """Checks cheaply whether another task may be awaiting this task. False means that none is."""
     return bool(getattr(task, "_callbacks", None))
 
 
@@ -60,7 +60,7 @@ def _woken_by(callback: Any) -> Iterator[object]:
 
 
 class Timer:
-    """One timer of the function's own code."""
+    """The interface for pausing and firing an asyncio timeout in the code of a durable function."""
 
     key: object  # The asyncio object that identifies it.
 
@@ -146,7 +146,7 @@ class _Waiter(Timer):
 
 
 class Timers:
-    """The timers of one attempt."""
+    """Finds, pauses and fires the asyncio timeouts around the durable calls of one attempt."""
 
     def __init__(self) -> None:
         self._waiters: dict[asyncio.Future[None], _Waiter] = {}
@@ -154,13 +154,13 @@ class Timers:
 
     @cached_property
     def recorded(self) -> WeakSet[Any]:
-        """The keys of the timers whose expiry is a decision already."""
+        """The keys of the timers whose expiry is already recorded for replays."""
         return WeakSet()
 
     @property
     def are_hidden(self) -> bool:
-        """Whether a timer may run that `idle_detection.state_of` cannot see, because it was
-        paused."""
+        """Whether the function may be under a timeout that idle detection cannot see, because this
+        class may have paused or replaced its asyncio timer."""
         return bool(self._waiters or self._paused)
 
     def around(self, task: Task) -> list[Timer]:
@@ -201,7 +201,7 @@ class Timers:
         return places
 
     def fire(self, timer: Timer) -> None:
-        """Repeats an expiry that is recorded already."""
+        """Makes a timer expire now, to replay a timeout that an earlier attempt recorded."""
         self.recorded.add(timer.key)
         timer.fire()
 
@@ -218,8 +218,9 @@ class Timers:
 
 
 def hold(timers: Sequence[Timer], then: Callable[[], None]) -> None:
-    """Keeps these timers from expiring while a result travels from task to task. No call is open
-    during those turns of the loop, so an expiry could not be recorded."""
+    """Pauses these timers for a few event loop iterations, and then calls `then`. Meanwhile the
+    result of an ended call reaches the tasks that await it. An expiry in that time could not be
+    recorded, because no durable call is open."""
     loop = asyncio.get_running_loop()
     held = [(each, loop.time() + left) for each in timers if (left := each.pause()) is not None]
 

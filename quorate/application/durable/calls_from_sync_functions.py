@@ -283,7 +283,7 @@ class Threads:
         return any(wait.is_own for wait in self.waits)
 
     def joined(self) -> list[asyncio.Future[Any]]:
-        """See `Context.joined`."""
+        """Returns the futures that complete when the waiting threads end; see `Context.joined`."""
         return [wait.thread_ended for wait in self.waits if wait.thread_ended is not None]
 
 

@@ -40,7 +40,8 @@ Names = Mapping[str, Any]
 
 @dataclass
 class WithItem:
-    """One item of a `with` statement. Its exit is inspected when a call is first made inside."""
+    """One context manager of a `with` statement in the user's code, with the lines of its block.
+    When the block first makes a durable call, the manager's exit code is checked for clean-up."""
 
     lines: range
     expression: ast.expr
@@ -48,10 +49,11 @@ class WithItem:
 
 
 class CleanUp(NamedTuple):
-    """What the source of one function shows."""
+    """The result of analysing a function's source for clean-up code: `finally` blocks, exception
+    handlers and context managers that may make durable calls after a cancellation or an error."""
 
     exists: bool = False  # The code has clean-up that may make durable calls.
-    lines: tuple[range, ...] = ()  # where, if known
+    lines: tuple[range, ...] = ()  # The lines of that clean-up, if they are known.
     # Handlers of other errors that raise again. They are clean-up only while they run.
     compensations: tuple[range, ...] = ()
     managers: tuple[WithItem, ...] = ()
@@ -79,7 +81,8 @@ def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bo
 
 
 def of_frame(frame: FrameType) -> tuple[bool, bool]:
-    """Does what `on_stack` does, for one frame, which may be suspended."""
+    """Returns whether the frame's function has clean-up code, and whether the frame is running that
+    code now. The frame may be suspended."""
     found, line = of_code(frame.f_code, frame.f_globals), frame.f_lineno
     if any(line in lines for lines in (*found.lines, *found.compensations)):
         return True, True
@@ -140,8 +143,8 @@ def _parse(code: CodeType) -> ast.stmt | None:
 
 
 def _scope(code: CodeType, names: Names) -> Names:
-    """Returns the names that the code sees. Its variables hide globals, and their values are
-    unknown."""
+    """Returns a mapping in which to look up the names that the code uses. Local variables hide
+    globals and map to UNKNOWN."""
     variables = dict.fromkeys((*code.co_varnames, *code.co_cellvars, *code.co_freevars), UNKNOWN)
     return ChainMap(variables, names, vars(builtins))  # type: ignore[arg-type]
 

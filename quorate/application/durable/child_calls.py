@@ -34,7 +34,7 @@ INHERITED: ContextVar[tuple[str, ...]] = ContextVar("quorate_inherit", default=I
 
 @contextmanager
 def inheriting(**wanted: bool) -> Iterator[None]:
-    """See `Context.inheriting`."""
+    """Sets what child jobs inherit inside the block; see `Context.inheriting`."""
     token = INHERITED.set(tuple(name for name, is_wanted in wanted.items() if is_wanted))
     try:
         yield

@@ -63,7 +63,8 @@ def place_of(kind: type) -> str:
 
 
 def class_at(place: str) -> type | None:
-    """Returns the class that `place_of` has named, if its module is loaded or is a driver."""
+    """Looks up a class by its saved name, `module:qualname`. Returns None if it is not found. Only
+    the modules of known database drivers are imported for that."""
     module, _, name = place.partition(":")
     if module not in sys.modules and module in DRIVERS:
         with suppress(ImportError):
@@ -75,13 +76,14 @@ def class_at(place: str) -> type | None:
 
 
 class Saver:
-    """Saves the values of one error, including the errors inside it, within one size limit."""
+    """Converts the field values of an exception, including nested exceptions, to JSON values. All
+    values of one exception share one size limit."""
 
     def __init__(self, save_error: Callable[[BaseException, Saver], Any]) -> None:
         self._save_error = save_error
         self._path: list[int] = []  # The ids of the values that are being saved.
         self.bytes_left = BYTES_MAX
-        self.work = BYTES_MAX // VALUE_BYTES * 2  # Unlike room, a failed field does not return it.
+        self.work = BYTES_MAX // VALUE_BYTES * 2  # A budget that failed fields use up, too.
         self.tagged = 0  # How many values needed a tag so far.
 
     def field(self, value: Any) -> Any:
@@ -205,7 +207,7 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
 
 
 class Restorer:
-    """Restores what a `Saver` has saved."""
+    """Rebuilds the field values of an exception from the JSON values that `Saver` has produced."""
 
     def __init__(self, restore_error: Callable[[Any, Place], BaseException]) -> None:
         self._restore_error = restore_error

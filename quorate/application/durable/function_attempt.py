@@ -138,7 +138,7 @@ class Function:
         self.waits = Waits(context, self, store)
         store.listen(self._listen)
 
-    # -- what is there ---------------------------------------------------------------------------
+    # -- journal and replay state ----------------------------------------------------------------
 
     @cached_property
     def _poll_lock(self) -> asyncio.Lock:
@@ -199,8 +199,9 @@ class Function:
         return self._journal.ended_waits
 
     def silences(self, line: str = "") -> bool:
-        """Returns whether log output is suppressed because the function is replaying. A line after
-        the last saved step may be new, so it is held back until that is known."""
+        """Returns whether a log line must be suppressed, because the function is replaying and has
+        logged it before. A line after the last saved step may be new, so it is buffered for
+        `held`."""
         if self._is_new or not (self._journal.seen > self._journal.inherited or self.expects_past):
             return False
         if line and self._journal.saved.keys() <= self._abandoned.keys():
@@ -208,15 +209,16 @@ class Function:
         return True
 
     def held(self) -> list[str]:
-        """Takes the held-back log lines, which have turned out to be new."""
+        """Returns and clears the log lines that were buffered during the replay because they may be
+        new. The caller adds them to the job's log."""
         held, self._held = self._held, []
         return held
 
     # -- calls -----------------------------------------------------------------------------------
 
     def _begin(self, name: Name, kind: str) -> _Call:
-        """Opens a call whose name is not in use. The caller must close it, usually by `async with`,
-        and begins with `_enter`."""
+        """Registers a new durable call, or raises StepNameError if its name is in use. The caller
+        must then await `_enter`, and finally close the call, usually by `async with`."""
         key = names.key_of(name)
         if key in self.used and not self._is_refused:
             raise StepNameError(
@@ -231,8 +233,8 @@ class Function:
         return call
 
     def _expect_reaction(self) -> None:
-        """Treats what the code does in the next few event loop iterations as a reaction to its last
-        call or result."""
+        """Starts a window of a few event loop iterations in which a new call or cancellation counts
+        as caused by the last call or result. Outside it, a timer or I/O must be the cause."""
         if not self._iterations_left:
             asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
         self._iterations_left = ITERATIONS_MAX
@@ -243,12 +245,12 @@ class Function:
             asyncio.get_running_loop().call_soon(self._count_turn, context=Variables())
 
     def _is_straight_line(self, step: _Call) -> bool:
-        """Returns whether a step can take the fast path for straight-line code: the main task makes
-        it, nothing else is open, and nothing is left of a replay, a race or a cancellation. Then
-        `_enter`, `_take` and `_prepare_new_work` would only note the task, which this method does
-        instead.
+        """Returns whether a step can take the fast path for sequential code: the main task runs it,
+        no other call is open, and no replay, race or cancellation is in progress. The fast path
+        skips `_enter`, `_take` and `_prepare_new_work`, which would only record the step's task.
+        This method records the task instead.
 
-        Invariant: whatever makes one of those three act is tested here."""
+        Invariant: this method tests every condition under which those three methods do more."""
         past, task = self._journal, self._watched_main
         if (
             not self._is_new
@@ -285,7 +287,8 @@ class Function:
         return True
 
     async def _enter(self, call: _Call) -> None:
-        """Prepares a call, and replays the decisions that earlier attempts saved for it."""
+        """Prepares a durable call: reads the step journal if necessary, and replays the
+        cancellations and timeouts that earlier attempts recorded for the call."""
         if isinstance(sys.exception(), GeneratorExit):
             raise GeneratorExit  # The worker is gone, and Python is closing the coroutine.
         if self._is_refused:
@@ -310,7 +313,7 @@ class Function:
         await self._journal.ready()
         self.waits.holds = self._journal.holds
         if not (self._journal.seen or self._journal.opened):
-            await self._wait_for_room()  # The room that is left is for functions that have begun.
+            await self._wait_for_room()  # The remaining room is for functions that have begun.
         for key in self._journal.unclaimed:
             self._abandoned[key] = None
         self._knows_past = True
@@ -339,8 +342,9 @@ class Function:
 
     @property
     def _is_refused(self) -> bool:
-        """Whether no call may begin. In particular, `finally` must not run its steps when the
-        function is only interrupted, because the next attempt continues inside the `try`."""
+        """Whether new durable calls are refused, because the function has ended, is suspended or is
+        interrupted. After an interruption, `finally` must not run its steps, because the next
+        attempt continues inside the `try`."""
         if self._is_finishing or self.waits.has_left:
             return True
         return self._context.cancelled and self._context.will_resume
@@ -383,8 +387,8 @@ class Function:
         self._received = max(self._received, int(place))
 
     async def _prepare_new_work(self, call: _Call) -> None:
-        """Prepares for new work: finishes the replay, and saves the decisions that have led
-        here."""
+        """Waits until a call that has no saved result may start. The replay must be over, and the
+        cancellations and timeouts that have led to the call must be saved."""
         self._note_unprompted(call)
         if self._journal.saved or self._replay_queue.is_giving:
             await self._replay_queue.over()
@@ -413,9 +417,9 @@ class Function:
             self._held.clear()
 
     async def _await_due_sleeps(self) -> None:
-        """Waits for the sleeps that may already be due. A replay places a sleep whose end was not
-        saved by the node's clock. So nothing may build on a result while a sleep that may have been
-        due before that result is still undecided."""
+        """Waits for the concurrent sleeps that may already be due, before new work starts. If a
+        sleep's end was not saved, a replay orders it among the results by the node's clock. Without
+        this wait, the code could act on a result that a replay delivers only after the sleep."""
         now = self.store.time() + CLOCK_SECONDS
         due = [
             call.ended()
@@ -442,8 +446,9 @@ class Function:
             self._decide(UNPROMPTED, call).seconds = self._age
 
     def _may_have_raced(self, call: _Call) -> bool:
-        """Returns whether the code might not have made this call if another open call had ended
-        first. That is unlikely for a background task beside calls that the function is awaiting."""
+        """Returns whether this call may depend on a race: the code might not have made it if
+        another open call had ended first. That is unlikely for a call in a background task while
+        the function awaits other calls."""
         if call.task is None or self._undecided or self._is_finishing:
             return False
         if self._timed and any(timer.has_expired() for timer, _ in self._timed.values()):
@@ -456,7 +461,9 @@ class Function:
         return len(self._detached) > 1
 
     async def _save_outside_error(self, call: _Call) -> None:
-        """Saves the error for which this clean-up call runs, unless a replay raises it again."""
+        """Saves the exception that triggered this clean-up call, if it was raised outside steps and
+        so would not recur in a replay. The cluster can then refuse a retry that skips undone
+        steps."""
         context, error, call.handled = self._context, call.handled, None
         if error is None:
             return
@@ -492,7 +499,8 @@ class Function:
         return bool(self._undecided) or self._deciding is not None
 
     async def save_decisions(self) -> None:
-        """Returns when all decisions so far are saved."""
+        """Saves the pending decisions (records of cancelled calls and expired timers), and waits
+        until all are saved."""
         while self.has_unsaved_decisions:
             deciding = self._deciding = self._deciding or self._spawn(self._save_decisions())
             await asyncio.wait((deciding,))
@@ -567,8 +575,9 @@ class Function:
                         call.handled = handled
 
     def _find_timers(self, call: _Call) -> list[asyncio.Task[Any]]:
-        """Adds the timers of the tasks that await the task of this call, and returns those tasks.
-        A decision names a timer by its position in the call's list, so none is ever removed."""
+        """Finds the asyncio timeouts of the tasks that await this call's task, and appends them to
+        `call.timers`. Returns those tasks. Saved decisions refer to timers by their position in
+        that list, so none is ever removed."""
         assert call.task is not None
         awaiters = asyncio_timeouts.with_awaiters(call.task)[1:]
         if awaiters:
@@ -595,8 +604,8 @@ class Function:
                 self._timed.pop(timer.key, None)
 
     def _task_awaited(self, task: asyncio.Task[Any]) -> None:
-        """Schedules a search for new timers around the open calls. The awaiting code is suspended
-        only one event loop iteration later."""
+        """Handles the start of a wait for `task`, by scheduling a search for new timeouts around
+        the open calls. The search is deferred because the awaiting code has not suspended yet."""
         if self._open and not task.get_loop().is_closed():
             if not self._awaited:
                 task.get_loop().call_soon(self._find_new_timers, context=Variables())
@@ -637,8 +646,9 @@ class Function:
         asyncio_timeouts.hold(call.timers, partial(self._forget_timers, call))
 
     def _cut_off(self, call: _Call) -> bool:
-        """Handles the cancellation of a call. Returns whether that is a new decision of the
-        function."""
+        """Handles the cancellation of a durable call. If the function's own code caused it, for
+        example by a timeout, it is recorded for replays. Returns whether the caller must yield to
+        the event loop, so that the timer that caused it can be identified."""
         key = call.key
         self.used.discard(key)
         if call.result is not None and call.kind != "sleep":
@@ -676,8 +686,8 @@ class Function:
             decision.seconds = 0.0
 
     async def _repeat(self, call: _Call, recorded: deque[Decision]) -> None:
-        """Replays the decisions that an earlier attempt saved for this call. The decisions after a
-        cut-off belong to the next call with the same name."""
+        """Replays the cancellation and the timeouts (decisions) that an earlier attempt saved for
+        this call. Decisions after a cancellation belong to the next call with the same name."""
         seconds = 0.0
         while recorded and (not call.is_cut_off_again or recorded[0].is_late):
             decision = recorded.popleft()
@@ -752,7 +762,8 @@ class Function:
         self._lingering[key].add_done_callback(forget)
 
     def _flush(self, move: StepMove = ASKS) -> Coroutine[Any, Any, None]:
-        """Sends a move at once. Its response comes after those of all earlier moves."""
+        """Sends a move at once, and returns a coroutine that waits for the response. Responses are
+        ordered, so the default no-op move waits until all earlier moves are answered."""
         answer = asyncio.ensure_future(self.store.send_move(move))
 
         async def wait() -> None:
@@ -787,12 +798,14 @@ class Function:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether `finish` would have anything to wait for."""
+        """Whether a durable call is still open, or background work of a cancelled call still
+        runs."""
         return bool(self._open or self._lingering)
 
     @property
     def needs_finish(self) -> bool:
-        """Whether `finish` would do anything."""
+        """Whether `finish` has work to do after the function's end: open calls, clean-up, or
+        messages and events to give back."""
         return (
             self.is_unfinished
             or bool(self._receives or self._event_waits)
@@ -816,9 +829,9 @@ class Function:
             await self._return_unconsumed(begins_again=error is not None)
 
     async def _clean_up_branches(self) -> None:
-        """Cancels the remaining branches and gives them time to clean up. This is needed because
-        `gather` raises when its first branch has cleaned up, and `asyncio.wait` cancels none of its
-        tasks."""
+        """Cancels the function's remaining concurrent asyncio tasks after its job was cancelled,
+        and waits for their clean-up. This is needed because `gather` raises when its first task has
+        cleaned up, and `asyncio.wait` cancels none of its tasks."""
         if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
             task.uncancel()
         while self._context.is_cleaning_up:
@@ -889,7 +902,8 @@ class Function:
         return self._is_new or all(each.kind != JOB_CANCELLED for each in decisions)
 
     async def _cancel_when_possible(self) -> None:
-        """Cancels the function at a call, because a replay can find that point again."""
+        """Delivers the job's cancellation once no replay or clean-up is in progress. It waits up to
+        STOP_SECONDS for an open durable call, so that a replay can cancel at the same point."""
         loop = asyncio.get_running_loop()
         latest = loop.time() + STOP_SECONDS
         while self._is_cancel_due:
@@ -963,12 +977,12 @@ class Function:
     # -- names and moves -------------------------------------------------------------------------
 
     def rename(self, old: Name, new: Name) -> None:
-        """See `Context.renamed`."""
+        """Makes the results saved as `old` available as `new`; see `Context.renamed`."""
         self._journal.rename(old, new)
 
     def step_key(self) -> str:
-        """See `Context.step_key`. It includes the creation time, as job ids can recur after a
-        restore."""
+        """Returns the idempotency key of the running step; see `Context.step_key`. The key depends
+        on the job's creation time, because job ids can recur after a restore."""
         step = STEP.get()
         if step is None:
             raise LookupError(
@@ -1183,7 +1197,8 @@ class Function:
     async def value(
         self, kind: str, name: Name | None, make: Callable[[], Any], returns: Any
     ) -> Any:
-        """Computes and saves a value such as the time. Values without a name are numbered."""
+        """Runs `make` as a step, so that a replay gets the same time, UUID or random number.
+        Without a `name`, the step is named by `kind` and a counter."""
 
         async def call() -> Any:
             return make()
@@ -1191,7 +1206,8 @@ class Function:
         return await self.run(self.numbered(kind) if name is None else name, call, returns)
 
     def numbered(self, kind: Name) -> Name:
-        """Returns the name of the next step of this kind. Calls inside a step are not counted."""
+        """Generates a name for an unnamed step from `kind` and a counter, such as `("now", 3)`.
+        Calls inside a step are not counted."""
         if STEP.get() is not None:
             return kind
         counted = names.key_of(kind)
@@ -1204,22 +1220,24 @@ class Function:
         return names.key_of(name) in self._journal.saved
 
     def has_continued_without(self, step: Name, wait: Name, found: StepView) -> bool:
-        """Returns whether an earlier attempt has certainly got this result of the wait, and has
-        gone on without beginning the step. Later steps do not prove that if the wait was cancelled,
-        or if they may belong to another branch."""
+        """Returns whether an earlier attempt certainly received `found`, the result of `wait`, and
+        then continued without running `step`. Later saved steps do not prove that if the wait was
+        cancelled, or if they may belong to a concurrent task."""
         past, key = self._journal, names.key_of(step)
         if self._is_new or self._open or past.last_step <= found.number or key in past.saved:
             return False
         return key not in past.decisions and names.key_of(wait) not in past.decisions
 
     def send_in_background(self, move: StepMove) -> None:
-        """Sends a move that may be repeated. The attempt does not end before the answer."""
+        """Sends an idempotent move without waiting. The attempt does not end before the
+        response."""
         if not self._is_lost:
             self._keep_in_background(move.name, self._flush(move))
 
     def _report_unclaimed(self) -> None:
-        """Tells the cluster which messages have reached only cancelled receives. They count as
-        undelivered if the job is cancelled, which the function may never learn."""
+        """Tells the cluster which messages were delivered to a `ctx.receive` that was cancelled, so
+        that the code never saw them. They count as undelivered if the job is cancelled, which the
+        function may never learn."""
         if self.store.is_alone:
             return
         saved = self._journal.saved
@@ -1232,10 +1250,9 @@ class Function:
             self.send_in_background(StepMove("give_back", wait=message_id))
 
     async def _return_unconsumed(self, *, begins_again: bool) -> None:
-        """Gives back the messages and events of cancelled waits. Messages that reached only
-        cancelled receives become unread again, and such events are kept for the next round. No
-        replay follows that could take them over, because the function has returned or begins
-        again."""
+        """Gives back the messages and events that only cancelled waits received, after the function
+        has returned or raised `BeginAgain`. No replay follows that could consume them. Messages
+        become unread again, and events are kept for the restarted function."""
         receives, self._receives = self._receives, {}
         if begins_again:
             receives |= self._event_waits
@@ -1257,8 +1274,8 @@ class Function:
                 await self.store.send_move(StepMove("give_back", key, known=number))
 
     async def patched(self, name: Name) -> bool:
-        """See `Context.patched`. False is not saved: the records that show that the job had come
-        further before the deploy show it to every later attempt, too."""
+        """Returns whether the job takes the new code path; see `Context.patched`. Only True is
+        saved. False follows from later records in the journal, which every attempt sees."""
         if STEP.get() is not None:
             raise StepNameError(
                 f"ctx.patched({name!r}) was called inside a step. A step runs either the old or "
@@ -1288,7 +1305,7 @@ class Function:
     # -- waits -----------------------------------------------------------------------------------
 
     async def sleep(self, name: Name, duration: Duration | datetime) -> None:
-        """See `Context.sleep`."""
+        """Starts or replays a durable sleep; see `Context.sleep`."""
         self._refuse_in_step(name)
         if isinstance(duration, datetime):
             duration = max((duration - self.store.now()).total_seconds(), 0.0)
@@ -1319,7 +1336,8 @@ class Function:
                 await self.send_move(StepMove("slept", key, Raw(SLEPT), began))
 
     async def event(self, name: Name, events: tuple[str, ...], timeout: Duration) -> Event | None:
-        """See `Context.event`."""
+        """Waits durably for one of `events`, or returns None after `timeout`; see
+        `Context.event`."""
         found = await self.wait(name, StepMove("wait", seconds=end_of(timeout), events=events))
         if found is None:
             return None
@@ -1372,9 +1390,8 @@ class Function:
         return await self._ended(call, due)
 
     async def _take_over(self, call: _Call, wanted: StepMove) -> StepView | None:
-        """Returns an event that a cancelled wait has left for this wait, if any. A cancelled wait
-        consumes nothing. If the cluster has given it an event all the same, the next wait for that
-        event gets it."""
+        """Passes an event or message that a cancelled wait received on to this wait, and returns
+        its record, or None if none matches. A cancelled wait must not consume anything."""
         if not wanted.events:
             return None
         saved, left = self._journal.saved, await self._cancelled_waits_for(wanted)
@@ -1408,8 +1425,9 @@ class Function:
         return [key for key in left if _satisfies(saved[key], wanted)]
 
     def _fetch_oldest_message(self, topics: tuple[str, ...]) -> None:
-        """Opens a receive and cancels it at once. Its message, if it gets one, may be older than
-        those of the other cancelled receives."""
+        """Fetches the oldest unread message of these topics, by opening a receive and cancelling it
+        at once. `_take_over` can then choose the oldest of all messages that cancelled receives
+        hold."""
         self._last_wait = number = self._last_wait + 1
         key = names.key_of((OLDER_MESSAGE, number))
         self._abandoned[key] = None

@@ -53,7 +53,8 @@ def _request_headers(items: Iterable[tuple[Any, Any]]) -> list[list[Any]]:
 
 
 def save(value: Any, saver: Saver) -> tuple[str, Any] | None:
-    """Returns the kind and the saved form of a value, or None if it is not from these libraries."""
+    """Converts an object of an HTTP library, such as a response, to a type tag and a JSON value.
+    Returns None for any other value."""
     for base in type(value).__mro__:
         library = base.__module__.partition(".")[0]
         kind = f"{'httpx' if library in HTTPX else library}.{base.__name__}"

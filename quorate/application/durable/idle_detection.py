@@ -130,8 +130,8 @@ def _held_by(task: Task) -> Iterator[object]:
 
 
 def state_of(tasks: Collection[Task], waits: Iterable[Any]) -> int:
-    """Returns WAITING if every task waits only for `waits` or for another task, else TIMED or
-    BUSY."""
+    """Classifies a durable function by what its asyncio tasks do. Returns WAITING if they only
+    await `waits` or each other, TIMED if they do so under an asyncio timer, and otherwise BUSY."""
     own = {*tasks, *waits}
     state = WAITING
     for task in tasks:

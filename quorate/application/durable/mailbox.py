@@ -44,7 +44,8 @@ class Message(msgspec.Struct, Generic[T], frozen=True):
 async def receive(
     function: Function, name: Name, kind: Any, topic: str | Sequence[str], timeout: Duration
 ) -> Message[Any] | None:
-    """See `Context.receive`."""
+    """Waits durably for the next message, and rejects those that cannot be decoded as `kind`; see
+    `Context.receive`."""
     topics = (topic,) if isinstance(topic, str) else tuple(topic)
     if not 0 < len(topics) <= TOPICS_MAX:
         raise StepRefused(f"ctx.receive takes 1 to {TOPICS_MAX} topics, and got {len(topics)}.")
@@ -79,26 +80,27 @@ async def receive(
 
 
 async def reply(function: Function, message: Message[Any] | str, value: Any) -> None:
-    """See `Context.reply`."""
+    """Sends the reply to a message as a step; see `Context.reply`."""
     message_id = _id_of(message)
     await _answer(function, ("reply", message_id), "reply", message_id, value)
 
 
 async def reject(function: Function, message: Message[Any] | str, reason: str) -> None:
-    """See `Context.reject`. It has the name of a reply, because a message gets only one answer."""
+    """Rejects a message; see `Context.reject`. The step has the same name as a reply, because a
+    message gets only one answer."""
     message_id, reason = _id_of(message), str(reason)[:REASON_CHARACTERS_MAX]
     await _answer(function, ("reply", message_id), "reject", message_id, reason)
 
 
 async def publish(function: Function, name: str, value: Any) -> None:
-    """See `Context.publish`."""
+    """Publishes a state value as a step; see `Context.publish`."""
     _require_name(name, "The name of a state")
     step = function.numbered(("publish", name))
     await _step(function, step, StepMove("publish", value=_text(value, step), events=(name,)))
 
 
 async def close(function: Function) -> None:
-    """See `Context.close_mailbox`."""
+    """Closes the mailbox to further messages, as a step; see `Context.close_mailbox`."""
     await _step(function, function.numbered("close mailbox"), StepMove("close_mailbox"))
 
 
@@ -107,8 +109,8 @@ async def _answer(function: Function, step: Name, kind: Kind, message_id: str, v
 
 
 async def _step(function: Function, name: Name, move: StepMove) -> None:
-    """Sends a move as a step. The value is an argument, so that `survives_interruptions` compares
-    it."""
+    """Sends a move inside a step, so that a replay does not send it again. The move's value is
+    passed as the step's argument, so that the test kit's `survives_interruptions` compares it."""
     move = msgspec.structs.replace(move, name=names.key_of(name), is_shown=True)
 
     async def send_value(value: object) -> None:

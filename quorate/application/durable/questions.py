@@ -45,7 +45,7 @@ async def ask(
     text: str,
     name: Name | None,
 ) -> Answer[Any] | None:
-    """See `Context.ask`."""
+    """Waits durably for a person's answer, or returns None after `timeout`; see `Context.ask`."""
     wait_name = question if name is None else name
     try:
         schema, decode = _schema_of(returns), payloads.decoder_for(returns, "the answer")

@@ -57,13 +57,15 @@ class Decision(msgspec.Struct, omit_defaults=True):
 
     @property
     def place(self) -> float:
-        """The position in the replay: after result `after` and the sleeps that ended just after
-        it."""
+        """The sort key that says when a replay applies this decision: after the result with the
+        number `after`, and after the sleeps that ended just after that result."""
         return self.after + 0.6 + self.number / 1e6
 
     @property
     def wait_seconds(self) -> float:
-        """How long a replay waits for the timer. It may have started just before the first call."""
+        """How long a replay waits for the unrecorded timer that may have caused this decision, or
+        0. It has a margin, because the timer may have started just before the first durable
+        call."""
         return self.seconds * 1.1 + 1.0 if self.seconds else 0.0
 
     def as_move(self) -> StepMove:

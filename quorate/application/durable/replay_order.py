@@ -25,8 +25,12 @@ ITERATIONS_MAX = 30  # for code that has changed, or does other things first
 
 
 class ReplayQueue:
-    """A queue that releases waiting calls in journal order. `saved` holds the records that the code
-    has not asked for yet, and `unprompted` the calls that a timer has to cause, both by key."""
+    """Delivers the results of durable calls one at a time, in journal order, so that a race has the
+    same winner in every attempt.
+
+    `saved` holds the records that the code has not asked for yet. `unprompted` holds the calls that
+    the code will make only after one of its own timers expires. Both are indexed by step key.
+    """
 
     def __init__(
         self,
@@ -57,8 +61,9 @@ class ReplayQueue:
         return future
 
     def began(self, key: bytes, *, is_new: bool) -> bool:
-        """Notes that the code has made a call, and returns whether results had to wait for it. A
-        call that `is_new` replaces the awaited one, which a deploy may have removed."""
+        """Notes that the code has made the call `key`, and returns whether the replay expected it
+        as a call that follows a timer. If the journal lacks the call (`is_new`), it takes the place
+        of the call that the replay is waiting for, which a deploy may have removed."""
         if key not in self._unprompted and is_new and self._awaited is not None:
             key = self._awaited
         self._wake()
@@ -70,7 +75,8 @@ class ReplayQueue:
 
     @contextmanager
     def keeping(self, place: float) -> Iterator[None]:
-        """Holds back later results during the block. The caller must call `turn` right after it."""
+        """Reserves the journal position `place` during the block, so that no later result is
+        delivered first. The caller must call `turn` right after the block."""
         kept = self._reserved[place] = asyncio.get_running_loop().create_future()
         try:
             yield
@@ -79,7 +85,8 @@ class ReplayQueue:
             kept.set_result(None)
 
     async def over(self) -> None:
-        """Returns once no result has been requested for a few loop iterations."""
+        """Waits until the delivery of results has ended, which means that no call has asked for a
+        result for a few event loop iterations."""
         if self._giving is None and not self._saved:
             return
         await loop_iterations(ITERATIONS)
@@ -116,7 +123,8 @@ class ReplayQueue:
                 self._on_idle()
 
     async def _await_unprompted(self) -> None:
-        """Returns when no call that began before the next result is still waiting for its timer."""
+        """Waits until the code has repeated the calls that, in an earlier attempt, followed one of
+        its own timers and began before the next result. The wait for each call is limited."""
         loop, due = asyncio.get_running_loop(), 0.0
         while self._unprompted:
             key = min(self._unprompted, key=lambda each: self._unprompted[each].place)

@@ -154,8 +154,9 @@ def _fields_of(error: BaseException) -> tuple[dict[str, Any], dict[str, Any], di
 
 
 def _is_data(base: type, name: str) -> bool:
-    """Returns whether the field is data to save. The parts of an exception group are not, nor is
-    the arbitrary object that lacked an attribute."""
+    """Returns whether this attribute of the exception class `base` is saved as a field. The
+    attributes of an exception group are not, nor is `AttributeError.obj`, which may be any
+    object."""
     return base is not BaseExceptionGroup and (base, name) != (AttributeError, "obj")
 
 
@@ -263,8 +264,9 @@ class _Parts:
 
 
 def _of_class(raised: SavedError, kind: type[Exception] | None, at: Place) -> Exception:
-    """Builds the exception. `except` matches by class, so the class matters more than the
-    arguments."""
+    """Rebuilds a saved exception as an instance of `kind`, or as a StepFailed if that is
+    impossible. It changes the arguments before it gives up the class, because `except` matches by
+    class."""
     parts = _Parts(raised, at)
     if raised.errors:
         errors = [_made(each, Place(at.step, each.type)) for each in raised.errors]

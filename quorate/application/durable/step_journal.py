@@ -133,8 +133,9 @@ class StepJournal:
         return number > self.seen + self.own
 
     async def poll(self) -> list[tuple[bytes, bool]]:
-        """Reads the new records. Returns each key, and whether the record was ended from
-        outside."""
+        """Reads the records that were added since the last read. Returns each record's key, and
+        whether it ends a wait from outside the function, as an event or a child job's result
+        does."""
         if self._reading is None:
             return []
         await self.ready()
@@ -164,12 +165,13 @@ class StepJournal:
             self.cancellation = item.number
 
     def due_of(self, item: StepView) -> float:
-        """Returns when the item is due, on the store's clock."""
+        """Returns when a sleep, wait or retry delay ends, on the store's clock, or else
+        infinity."""
         return math.inf if item.due_seconds is None else self._read_at + item.due_seconds
 
     def place_of(self, slept: StepView) -> float:
-        """Returns the position of a sleep's end among the records. Its own number marks only its
-        start."""
+        """Returns the position in the journal at which a replay ends this sleep. If only the
+        sleep's start was saved, the position is derived from the time of its end."""
         if bytes(slept.result) == SLEPT or slept.ended_at is None:
             return slept.number
         before = bisect_right(self._times, slept.ended_at)
@@ -212,7 +214,8 @@ def _is_open(item: StepView) -> bool:
 
 
 def _is_external(item: StepView) -> bool:
-    """Returns whether the record was ended from outside, rather than by the function."""
+    """Returns whether the record comes from outside the function, as an event, a message, a child
+    job's result or the job's cancellation does."""
     return item.kind not in ("step", "sleep", "clean_up") and item.status not in (
         "waiting",
         "missed",

@@ -83,7 +83,8 @@ class Store(Protocol):
         return
 
     def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-        """Reports that the timers of these tasks prevent a suspension that would last `seconds`."""
+        """Notifies the store that asyncio timers in these tasks keep the function from being
+        suspended for `seconds`. Only the test kit's store acts on it."""
         return
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
@@ -104,8 +105,9 @@ class Store(Protocol):
 
 
 async def held(store: Store, send: Callable[[StepMove], Awaitable[MoveAnswer]]) -> MoveAnswer:
-    """Waits until the cluster confirms that this attempt owns the job, or returns its refusal.
-    Otherwise another attempt may have run the next step already."""
+    """Waits until the cluster confirms that this attempt still owns the job, and returns the last
+    response, which may be a refusal. Without this check, a step could start although another
+    attempt has already run it."""
     asked_at, answer = None, MoveAnswer()
     while not answer.code and not store.is_held(asked_at):
         asked_at = asyncio.get_running_loop().time()

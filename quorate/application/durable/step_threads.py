@@ -23,7 +23,8 @@ class StepStopped(BaseException):
 
 
 class StepThread:
-    """One call of a plain function. `ended` gets its value and its exception."""
+    """Runs a step's plain function in a thread that can be interrupted. The future `ended` gets the
+    pair (return value, exception)."""
 
     def __init__(self, function: Callable[[], Any]) -> None:
         from .interruptible_thread_call import ThreadCall
@@ -47,7 +48,8 @@ class StepThread:
 
 
 class StepThreads(Struct, eq=False):
-    """The threads that one try of the step with this `key` no longer awaits."""
+    """Tracks the threads that one try of the step `key` has left behind, because a cancellation or
+    timeout ended the wait for them."""
 
     key: bytes
     left: tuple[StepThread, ...] = ()
@@ -68,7 +70,9 @@ class StepThreads(Struct, eq=False):
             await asyncio.wait(running, timeout=REINTERRUPT_SECONDS)
 
     def result(self) -> tuple[Any] | None:
-        """Returns the step's late result in a 1-tuple, or None. The thread must have ended."""
+        """Returns the value that the step's abandoned thread has returned, in a 1-tuple. Returns
+        None if the thread failed, or if its value is not the step's result. The thread must have
+        ended."""
         if self.has_nested_steps or len(self.left) != 1:
             return None
         value, error = self.left[0].ended.result()
@@ -83,8 +87,8 @@ STEP: ContextVar[StepThreads | None] = ContextVar("quorate_step", default=None)
 
 
 async def run_in_thread(function: Callable[[], Any]) -> Any:
-    """Runs a function in a thread, like `asyncio.to_thread`. If it is cancelled, the step around it
-    takes the thread over."""
+    """Runs a function in a thread, like `asyncio.to_thread`. If the wait is cancelled, the thread
+    is added to the enclosing step's `StepThreads`, so that it can be stopped or awaited later."""
     thread = StepThread(function)
     try:
         value, error = await asyncio.shield(thread.ended)

@@ -45,7 +45,7 @@ DONE = _Done()
 
 
 def send(context: Context, piece: Any) -> Awaitable[None]:
-    """See `Context.send`."""
+    """Encodes a stream chunk and passes it to the worker; see `Context.send`."""
     text = payloads.encode_result(piece)
     if len(text) > CHUNK_BYTES_MAX:
         raise PieceRefused(
@@ -59,8 +59,8 @@ def send(context: Context, piece: Any) -> Awaitable[None]:
 
 
 class Group(NamedTuple):
-    """Consecutive chunks of one message. With `restarts`, it has none and marks a step's
-    restart."""
+    """Consecutive stream chunks of one step that are sent together. If `restarts` is set, the group
+    has no chunks and says that the step runs again, which invalidates its earlier chunks."""
 
     number: int  # of the first
     texts: list[bytes]
@@ -188,7 +188,7 @@ class ChunkBuffer:
 
     @property
     def end(self) -> int:
-        """The number after that of the last piece."""
+        """The number that the next chunk will get."""
         return self._first + len(self._retained)
 
     @property

@@ -31,7 +31,8 @@ class Place(NamedTuple):
 
 
 class Field:
-    """Hides an attribute of the base class. It raises unless the instance has a value."""
+    """A descriptor for a field of a restored exception that is missing or was read-only. Reading it
+    raises FieldNotSaved, unless a value has been assigned on the instance."""
 
     def __init__(self, name: str, at: Place, reason: str = "") -> None:
         self.name, self.at, self.reason = name, at, reason
@@ -65,14 +66,15 @@ def unsaved_argument(text: str, at: Place, reason: str) -> str:
 
 
 def subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
-    """Returns a subclass that has the name of `kind`, and these members."""
+    """Creates a subclass of `kind` with the same name and these extra attributes, so that a
+    restored object can raise FieldNotSaved for its missing fields."""
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
     missing = [each for each in members.values() if isinstance(each, Field) and each.reason]
     if missing and (look_up := getattr(kind, "__getattr__", None)) is not None:
 
         def __getattr__(self: Any, name: str) -> Any:
-            """Looks up an unknown name as the class does, which may lead to a field that was not
-            saved."""
+            """Calls the base class's `__getattr__`, but raises FieldNotSaved if the lookup needs a
+            field that was not saved."""
             if isinstance(field := members.get(name), Field):
                 raise field.at.error(field.reason)
             try:

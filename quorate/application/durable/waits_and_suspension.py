@@ -104,7 +104,8 @@ class Waits:
             future.set_result(None)
 
     def is_all_waiting(self, others: Iterable[Waited]) -> bool:
-        """Returns whether only durable waits and these futures could make the function go on."""
+        """Returns whether the function is idle: all its asyncio tasks wait only for durable waits,
+        for each other or for the futures in `others`."""
         joined = self._context.joined()
         if joined is None or self._function.timers.are_hidden:
             return False
@@ -145,7 +146,8 @@ class Waits:
         self._task = asyncio.get_running_loop().create_task(self._leave(), context=Variables())
 
     def _ready(self, since: float) -> Suspension | None:
-        """Returns the possible suspension, or None if the function is busy or its wait is short.
+        """Checks whether the function can be suspended now, and returns the `Suspension`. Returns
+        None if the function is busy or its wait is short.
 
         The tasks come from a snapshot taken after `since`. During a shutdown, a function that waits
         under its own timers is also released, and resumes at once on another worker.
