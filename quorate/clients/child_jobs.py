@@ -71,7 +71,9 @@ def is_repeated() -> bool:
 
 
 def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
-    """Records submitted (id, key) pairs as possible children of the current job, if any."""
+    """Records submitted (id, key) pairs as children of the current job, so that they are cancelled
+    with it. A child's key starts with the job's id. A submission without a key counts only while it
+    is awaited. Does nothing outside a job."""
     job = _job()
     if job is None:
         return

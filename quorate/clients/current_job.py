@@ -68,8 +68,9 @@ def inherited_time() -> dict[str, str] | None:
 
 
 def as_data(text: bytes) -> bytes:
-    """Escapes the placeholders in JSON that a job of a scheduled run submits. That JSON may contain
-    users' text, and the job can read the run's time from its context instead."""
+    """Escapes placeholders such as `{{ quorate.run_date }}` in JSON that a job of a scheduled run
+    submits, so that they are not expanded. The JSON may contain users' text, and the job can read
+    the run's time from its context instead."""
     if b"{{" not in text or inherited_time() is None:
         return text
     return with_placeholders_quoted(text)

@@ -404,8 +404,9 @@ def cache_seconds(value: Duration | None) -> float:
 
 
 def _cached(request: JobRequest, seconds: float) -> JobRequest:
-    """Gives the request a cache key: its own key, or a hash of everything that decides whether an
-    earlier result will do."""
+    """Makes the cluster reuse the job's result for `seconds`, by setting the request's unique key
+    options. Without a key of its own, the request gets a hash of its payload, queue, release and
+    cache duration."""
     if not seconds:
         return request
     if request.on_conflict is not None or request.unique_ttl_seconds is not None:

@@ -179,8 +179,9 @@ class LargeOutputs:
             raise _store_error(f"the large output {where} cannot be read", error) from error
 
     def put(self, job_id: int, attempt: int, output: bytes, mark: str = "") -> bytes:
-        """Stores an output durably and returns its reference. For `mark`, see `StoreView`. Raises
-        Unavailable for a temporary failure and QuorateError for a permanent one."""
+        """Stores an output durably and returns its reference. `mark` identifies the cluster in the
+        file's name. Raises Unavailable for a temporary failure and QuorateError for a permanent
+        one."""
         return self._put(output_name(job_id, attempt, mark), output)
 
     def put_payload(self, now: int, payload: bytes, mark: str = "") -> bytes:
@@ -195,8 +196,9 @@ class LargeOutputs:
         )
 
     def mark_used(self, job_id: int, text: bytes) -> None:
-        """Writes a marker for each file that `text` references, which keeps the file as long as the
-        job exists. Failures are ignored, because the sweep also asks the cluster."""
+        """Writes a marker file for each stored file that `text` references, so that garbage
+        collection keeps the file as long as the job exists. Failures are ignored, because garbage
+        collection also asks the cluster."""
         for file_id in files_in(text):
             with suppress(QuorateError):
                 self._write(used_name(job_id, file_id), b"")
@@ -318,8 +320,9 @@ def _address(reference: re.Match[bytes]) -> str:
 
 
 def _names_in(files: Any, root: str) -> Iterable[str]:
-    """Lists the file names, lazily where possible because there may be a million. For other stores,
-    fsspec's listing cache is cleared, because it would go stale."""
+    """Lists the file names in the store. Local folders and S3 are listed lazily, because there may
+    be a million files. For other stores, fsspec's listing cache is cleared, as it would go
+    stale."""
     from fsspec.implementations.local import LocalFileSystem
 
     if isinstance(files, LocalFileSystem):

@@ -179,7 +179,8 @@ def is_readable(annotation: Any) -> bool:
 
 
 def is_common(annotation: Any) -> bool:
-    """Returns whether msgspec can decode the type, and so also containers of it."""
+    """Returns whether msgspec can decode the type by itself, without this package's custom codecs.
+    If so, it can also decode containers of the type."""
     with suppress(TypeError):
         return msgspec.json.Decoder(annotation) is not None
     return False

@@ -47,7 +47,7 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
 
 
 def client_of(client: Client, url: str) -> Client:
-    """Returns a client that asks only this node, and only once."""
+    """Returns a client with the same credentials that talks only to `url` and does not retry."""
     single = Client(url, retry_seconds=0, follow_members=False)
     single.transport.credentials = client.transport.credentials
     return single
@@ -69,8 +69,8 @@ async def node_views(
     is_wanted: Callable[[View], object] = bool,
     refusals: dict[str, QuorateError] | None = None,
 ) -> dict[str, View]:
-    """Returns the status of every node that answers. If the wanted one is not among them, it asks
-    again with a longer timeout. The error responses of the other nodes are put into `refusals`."""
+    """Returns the status of every node that responds, by URL. If no status satisfies `is_wanted`,
+    it asks again with a longer timeout. Error responses are put into `refusals`."""
     refusals = {} if refusals is None else refusals
     with suppress(Unavailable):
         views = await _probe(client, PROBE_SECONDS[0], refusals)
@@ -133,7 +133,8 @@ def _own_region(view: View) -> str | None:
 
 
 def _progress(view: View) -> tuple[int, int, int]:
-    """Orders nodes by how much they know. The longest log also has the latest API keys."""
+    """Returns a sort key for how up to date a node is: its Raft term, membership epoch and last log
+    index. The node with the longest log also has the latest API keys."""
     consensus = view["consensus"]
     return view["term"], consensus.get("members_epoch", 0), consensus.get("last_index", 0)
 

@@ -17,7 +17,7 @@ logger = logging.getLogger("quorate.worker")
 
 
 class SubmissionWatcher:
-    """The methods of a `Watcher` that clients call."""
+    """The hooks of a telemetry integration (`Watcher`) that a client calls when it submits jobs."""
 
     def traceparent(self) -> str:
         """Returns the current span as a W3C `traceparent`, or an empty string if there is none."""
@@ -42,7 +42,7 @@ def current_traceparent() -> str:
 
 
 def submission_telemetry(requests: Sequence[JobRequest]) -> AbstractContextManager[Any]:
-    """Returns a context manager that enters every watcher's `submission_telemetry` hook."""
+    """Returns a context manager that enters every watcher's `submitting` hook."""
     if not WATCHERS:
         return nullcontext()
     return enter_all_watchers(lambda watcher: watcher.submitting(requests))

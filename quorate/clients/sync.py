@@ -69,7 +69,8 @@ class LoopThread:
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """Starts the thread if necessary. Raises ClientClosed if it is too late for that."""
+        """The thread's event loop, which is started on first use. Raises ClientClosed if the first
+        use comes after `stop` or in a forked child."""
         with self._lock:
             if self._loop is None:
                 if not self.is_alive:
@@ -99,7 +100,8 @@ class LoopThread:
             raise
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs a coroutine of the client. `Runner` does that without the loop."""
+        """Runs one of the client's coroutines on the loop and waits for it. The subclass `Runner`
+        runs it in the calling thread instead."""
         return self.run(work)
 
     @staticmethod
@@ -187,7 +189,7 @@ class Runner(LoopThread):
         return self.run(work)  # It has awaited `on_loop()`, and a task resumes it from there.
 
     def sleep(self, seconds: float) -> None:
-        """Raises ClosedMeanwhile soon after another thread has called `stop`."""
+        """Blocks for `seconds`. Raises ClosedMeanwhile soon after another thread calls `stop`."""
         while not self._is_stopped:
             if seconds <= 0:
                 return
@@ -214,7 +216,8 @@ def weak_call(method: Callable[[], None]) -> Callable[[], None]:
 
 
 class _Own:
-    """A client and its runner. A forked child gets new ones."""
+    """Holds the async client that a `SyncClient` owns, and the `Runner` for its coroutines. Both
+    are created anew in a forked child."""
 
     def __init__(self, make: Callable[[], Client]) -> None:
         self._make = make
@@ -227,7 +230,8 @@ class _Own:
 
 
 class _Borrowed:
-    """The client and thread of an application, which may replace them at any time."""
+    """Gives a blocking proxy access to an application's client and `Runner`. It looks them up at
+    each use, because the application may replace them."""
 
     def __init__(self, parts: Callable[[], tuple[Client, LoopThread]]) -> None:
         self._parts = parts

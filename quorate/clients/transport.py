@@ -409,7 +409,7 @@ class Transport:
         self._leave(node, is_silent=True)
 
     def _leave(self, node: str, *, is_silent: bool) -> None:
-        """Records a failure of `node` and switches to the next node, unless that has happened."""
+        """Records a failure of `node`, and switches to the next node if `node` is still in use."""
         now = time.monotonic()
         self._addresses.record_failure(node, now, is_silent=is_silent)
         if self._node == node:

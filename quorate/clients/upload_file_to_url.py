@@ -32,7 +32,7 @@ def without_credentials(text: str) -> str:
 
 
 def require_known(address: str) -> None:
-    """Raises QuorateError when nothing is installed that writes to such an address."""
+    """Raises QuorateError if the URL's scheme needs an fsspec package that is not installed."""
     if _takes_put(address):
         return
     try:

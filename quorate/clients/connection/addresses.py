@@ -78,8 +78,9 @@ class Addresses:
     def learn_of_generation(
         self, generation: int, members: Sequence[tuple[str, str | None]], teller: str, now: float
     ) -> bool:
-        """Records a member list like `learn`, unless a failover has replaced these members. In that
-        case it returns False. Replaced members are not used, even if they were configured."""
+        """Records a member list like `learn`, together with its generation (number of failovers).
+        Returns False and ignores the list if a later generation is known. Members that a failover
+        has replaced are no longer used, even if they were configured."""
         self._doubt_generation(now)
         before = {*self._named.values()}
         if generation < self._generation:

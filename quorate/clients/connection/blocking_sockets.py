@@ -42,7 +42,7 @@ EARLY_ANSWER_SECONDS = 0.5
 
 
 class Connection:
-    """One socket, with one request at a time."""
+    """A blocking HTTP/1.1 connection to a node, which sends one request at a time."""
 
     __slots__ = ("_poll", "_seconds", "parser", "socket", "used_at")
 

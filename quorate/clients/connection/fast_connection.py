@@ -27,7 +27,7 @@ class NotPlainError(AnswerLostError):
 
 
 class FastClientConnection(asyncio.Protocol):
-    """One connection, with one request at a time."""
+    """A minimal asyncio HTTP/1.1 connection to a node, which sends one request at a time."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None

@@ -65,7 +65,8 @@ class LoopConnections:
         await self.session.close()
 
     def hang_up(self) -> None:
-        """Starts closing the connections on the running loop, which may differ from their own."""
+        """Closes the connections in a background task. The task runs on the current event loop,
+        which may differ from the loop that opened them."""
         task = asyncio.get_running_loop().create_task(self.close())
         _closing.add(task)
         task.add_done_callback(_closing.discard)

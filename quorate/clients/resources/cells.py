@@ -67,7 +67,9 @@ class Cells(Readable[CellView]):
         await self._transport.request("DELETE", f"{self._at(name)}/split")
 
     async def confirm(self) -> CellView:
-        """Lets the restored cell that this client talks to work without the other cells."""
+        """Lets a restored cell start working without comparing its directory with the other cells.
+        It then trusts the directory in its backup. This applies to the cell that the client talks
+        to."""
         return await self._ask(CellView, "POST", "/v1/cells/confirm")
 
     async def place(self, tenant: str, cell: str) -> TenantCellView:

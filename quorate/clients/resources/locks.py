@@ -169,14 +169,16 @@ class Lock:
                 raise LockLost(self.name) from error
 
     def _enter(self) -> Self:
-        """Records the owner in the block's context, which may differ from the context of
+        """Adds the lock's owner name to the locks that the current job holds, for deadlock
+        detection. It runs in the block's contextvars context, which may differ from that of
         `_take`."""
         if CURRENT.get(None) is not None:
             LOCK_OWNERS.set((*LOCK_OWNERS.get(), self._owner))
         return self
 
     def _leave(self) -> None:
-        """Forgets the owner. `reset` would fail if the block ends in another context."""
+        """Removes the lock's owner name from the locks that the current job holds. It does not use
+        `ContextVar.reset`, which would fail if the block ends in another context."""
         LOCK_OWNERS.set(tuple(owner for owner in LOCK_OWNERS.get() if owner != self._owner))
 
     async def _release(self) -> None:

@@ -49,8 +49,8 @@ class HasName(Protocol):
 
 
 class ByKey(NamedTuple):
-    """The live job of a task that was submitted with this `key`. `queue` is needed only if jobs in
-    several queues have the key."""
+    """Addresses the recipient of a message by its task and its unique `key`, instead of by job id.
+    `queue` is needed only if live jobs in several queues have the key."""
 
     task: HasName | str
     key: str
