@@ -29,7 +29,8 @@ def synced(index: int) -> bytes:
 
 
 class Reached:
-    """Tracks the last index in a log stream that arrives in arbitrary chunks."""
+    """Parses a downloaded Raft log that arrives in arbitrary chunks, to tell the reader up to which
+    index it has received complete entries."""
 
     def __init__(self) -> None:
         self._rest = bytearray()

@@ -37,8 +37,8 @@ class Rule(NamedTuple):
 
 
 class Rules:
-    """All rules of a request type. One comparison skips the rules whose fields are all null, which
-    is the usual case."""
+    """The cross-field validation rules of one request type. For speed, one comparison skips all
+    rules about optional fields if those fields are null, which is the usual case."""
 
     __slots__ = ("_always", "_by_field", "_none", "_values", "all")
 

@@ -107,8 +107,8 @@ Name = str | int | tuple["Name", ...]  # The name of a step, as code gives it.
 
 
 def decision_name(call: bytes, kind: str) -> bytes:
-    """Returns the name of the record that saves a decision, such as CUT_OFF, about a call. Both
-    names are compact JSON."""
+    """Returns the step name under which a durable function records that a call was cancelled or
+    timed out, or a similar decision. It is the call's name followed by `kind`, as compact JSON."""
     parts = call[1:-1] if call.startswith(b"[") else call
     name = b'[%b,"%b"]' % (parts, kind.encode())
     return name if len(name) <= NAME_BYTES_MAX else b'["...","%b"]' % kind.encode()

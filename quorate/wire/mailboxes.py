@@ -44,7 +44,8 @@ class MessageRequest(Request):
 
 
 def _cannot_start(request: Any) -> Broken | None:
-    """Checks that the request's job has options with which a message can start it."""
+    """Validates the job that a message submits if no job has its key yet. Returns the JSON pointer
+    and message of the first violation, or None."""
     job = request.job
     if job.unique_key is None:
         return "/job/unique_key", "The job needs a unique key, by which later messages find it."

@@ -155,7 +155,8 @@ class _Validator:
         self._previews: dict[int, str] = {}
 
     def charge(self, *things: Any) -> None:
-        """Adds the cost of scanning these values to the work done. Raises _TooLong at the limit."""
+        """Charges the size of these values to the validation's work budget, which bounds its CPU
+        time. Raises _TooLong when the budget is used up."""
         for each in things:
             if isinstance(each, str):
                 self._work += len(each) // CHARACTERS_PER_ITEM

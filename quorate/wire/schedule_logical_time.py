@@ -53,7 +53,7 @@ class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
         return DataInterval(local_time(self.start_ms, self.timezone), self.nominal_at)
 
     def texts(self) -> dict[str, str]:
-        """Returns the values of `NAMES` in ISO 8601 format."""
+        """Returns the run's dates and times in ISO 8601 format, by placeholder name (`NAMES`)."""
         return {**_texts(self.nominal_ms, self.start_ms, self.timezone)}
 
     def request(self) -> dict[str, str]:
@@ -117,5 +117,5 @@ def with_placeholders_quoted(text: bytes) -> bytes:
 
 
 def placeholder(name: str) -> str:
-    """Returns the placeholder for one of `NAMES`."""
+    """Returns the placeholder text for a name in `NAMES`, such as `{{ quorate.run_date }}`."""
     return f"{{{{ quorate.{name} }}}}"

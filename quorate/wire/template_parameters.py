@@ -188,7 +188,8 @@ def _collect(tree: Any, path: list[str | int], found: list[Place]) -> None:
 
 
 def _children(tree: Any) -> Iterable[tuple[str | int, Any]]:
-    """Returns the items of a list or object with their positions or names. A literal has none."""
+    """Returns the (index or key, value) pairs of a JSON list or object. Scalars and `{"$value": X}`
+    literals have none."""
     if isinstance(tree, list):
         return enumerate(tree)
     if isinstance(tree, dict) and not (len(tree) == 1 and VALUE in tree):
@@ -237,7 +238,8 @@ def filled(tree: Any, values: Mapping[str, Any]) -> Any:
 
 
 def read_at(placed: Iterable[Place], made: Any) -> dict[str, Any]:
-    """Reads the parameter values from `made` at the given placeholder positions."""
+    """Recovers the parameter values from `made`, a filled-in template, by reading it at the paths
+    of the placeholders. This is the inverse of `filled`."""
     found = {}
     for name, path in placed:
         value = made

@@ -65,8 +65,8 @@ def tag_fault(tag: str) -> str:
 
 
 def is_far_too_large(request: Any) -> bool:
-    """Returns whether a template is refused for its size without being inspected. The margin allows
-    for fields with default values, which are not stored."""
+    """Returns whether a template is over four times the size limit, and so can be refused without
+    validation. The margin allows for fields with default values, which are not stored."""
     definition = getattr(request, kind_of(request))
     return len(json.encode((request.parameters, definition))) > 4 * CONTENT_BYTES_MAX
 

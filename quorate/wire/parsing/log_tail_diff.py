@@ -19,12 +19,14 @@ def added(before: str, now: str) -> str:
 
 
 def place(text: str) -> str:
-    """Returns a short token for the end of `text`, to pass to `added_since`."""
+    """Returns a cursor for the current end of `text`, made of its length and a checksum.
+    `added_since` takes the cursor to find what was appended later."""
     return f"{len(text)}.{_sum(text, len(text), len(text)):x}"
 
 
 def added_since(known: str, now: str) -> str:
-    """Returns the text after the token `known`, or all of `now` if that position is not found."""
+    """Returns the part of `now` that follows the cursor `known`, which comes from `place`. Returns
+    all of `now` if that position is not found."""
     length, _, tail = known.partition(".")
     try:
         size, wanted = int(length), int(tail, 16)
@@ -37,6 +39,7 @@ def added_since(known: str, now: str) -> str:
 
 
 def _sum(text: str, end: int, size: int) -> int:
-    """Returns the checksum of the suffix before `end`, for a text that had `size` characters."""
+    """Returns the checksum of up to TAIL_CHARS characters before `end`, which identifies a position
+    in the text. `size` is the text's length when the cursor was made."""
     tail = text[max(end - min(size, TAIL_CHARS), 0) : end]
     return crc32(tail.encode(errors="surrogatepass"))

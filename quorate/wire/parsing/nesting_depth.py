@@ -16,8 +16,9 @@ _check_json = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def is_too_deep(text: bytes, most: int = NESTED_MAX) -> bool:
-    """Returns whether valid JSON is nested more than `most` levels deep. It may miss an excess of
-    up to half a STRETCH, because an exact check would take thirty times as long.
+    """Returns whether valid JSON is nested more than `most` levels deep. It counts STRETCH brackets
+    at a time, and so may miss an excess of up to half that many levels. An exact check would take
+    thirty times as long.
 
     The state machine calls this, so any change to its results needs a feature level.
     """

@@ -65,16 +65,18 @@ def _spelled(text: bytes, marker: str, start: bytes) -> bytes:
 
 
 def resolved_payload(payload: bytes, marker: str) -> bytes:
-    """Returns the payload as it is stored. If it has an explicit reference, all its other text is
-    data."""
+    """Rewrites a payload's `{secret:NAME:MARKER}` references to their stored form. If the payload
+    has such a reference, any other `secret://` text in it is escaped, so that it is not
+    expanded."""
     if marker.encode() not in payload:
         return without_explicit(payload)
     return _spelled(quoted(payload), marker, EXPLICIT_SECRET)
 
 
 def resolved(body: bytes, marker: str) -> bytes:
-    """Returns the request body with the stored spelling in each of its payloads. The body is JSON,
-    or one JSON value per line; the decoder reports anything else later. Raises Misplaced."""
+    """Rewrites the `{secret:NAME:MARKER}` references in a request's payloads to their stored form.
+    The body is JSON, or one JSON value per line; the decoder reports anything else later. Raises
+    Misplaced."""
     body = without_explicit(body)
     try:
         return _resolved(body.strip(), marker, DEPTH_MAX)
@@ -110,6 +112,7 @@ def _field(key: str, text: bytes, marker: str, depth: int) -> bytes:
 
 
 def with_marker(text: bytes, marker: str) -> bytes:
-    """Reverses `resolved`, for a request that was stored on its way to the cluster."""
+    """Converts stored explicit secret references back to `{secret:NAME:MARKER}`. This reverses
+    `resolved`, for a request that was stored, as in an outbox, before it is sent."""
     pattern = re.escape(EXPLICIT_SECRET) + b"(%b)" % NAME.encode()
     return re.sub(pattern, lambda found: reference(found[1].decode(), marker).encode(), text)

@@ -48,12 +48,14 @@ _items_of = msgspec.json.Decoder(list[Raw]).decode
 
 
 def named_in(payload: bytes) -> set[str]:
-    """Returns the names in the payload's explicit references and text references."""
+    """Returns the names of the secrets that the payload refers to, either explicitly or by plain
+    `secret://name` text."""
     return {name.decode() for name in _REFERENCE.findall(payload)}
 
 
 def explicit_in(payload: bytes) -> set[str]:
-    """Returns the names in the payload's explicit references."""
+    """Returns the names of the secrets that the submitter referred to explicitly, as with
+    `quorate.Secret`, and not by plain `secret://name` text."""
     return {name.decode() for name in _EXPLICIT.findall(payload)}
 
 
@@ -69,8 +71,8 @@ def mentioned_in(text: bytes) -> set[str]:
 
 
 def filled(payload: bytes, values: dict[str, bytes]) -> bytes:
-    """Returns the payload with values in place of references. A value is the inside of a JSON
-    string."""
+    """Replaces the payload's secret references with `values`, which are by name and already escaped
+    for use inside a JSON string."""
     return _REFERENCE.sub(lambda found: values.get(found[1].decode(), found[0]), payload)
 
 
@@ -80,7 +82,8 @@ def quoted(text: bytes) -> bytes:
 
 
 def with_names_quoted(text: bytes, names: Container[str]) -> bytes:
-    """Quotes the text references to these secrets. Explicit references stay."""
+    """Escapes the plain `secret://name` references to these secrets, so that workers do not expand
+    them. Explicit references stay."""
     return _TEXT.sub(lambda found: QUOTED if found[1].decode() in names else found[0], text)
 
 
@@ -94,7 +97,8 @@ def strings_in(text: bytes) -> set[str]:
 
 
 def with_strings_quoted(text: bytes, strings: Container[str]) -> bytes:
-    """Quotes the text references in the strings and keys that have one of these values."""
+    """Escapes the `secret://` references in those JSON strings and keys that equal one of
+    `strings`, so that workers do not expand them."""
 
     def spell(found: re.Match[bytes]) -> bytes:
         is_data = has_text_reference(found[0]) and msgspec.json.decode(found[0]) in strings
@@ -104,13 +108,14 @@ def with_strings_quoted(text: bytes, strings: Container[str]) -> bytes:
 
 
 def without_explicit(text: bytes) -> bytes:
-    """Turns imitations of the explicit spelling into ordinary text."""
+    """Rewrites anything that is spelled like an explicit secret reference to plain `secret://`
+    text, so that untrusted input cannot forge such a reference."""
     return text.replace(EXPLICIT_SECRET, TEXT)
 
 
 def respelled(new: bytes, old: bytes) -> bytes:
-    """Returns the payload `new`, an edited copy of `old`, with the spellings that the editor has
-    lost.
+    """Restores the escaping of secret references in `new`, an edited copy of the payload `old`.
+    Decoding and encoding JSON loses the escapes that mark a reference as explicit or as data.
 
     A string that has the same value at the same place gets its old spelling. Everywhere else, a
     name stays a text reference only if `old` did not have it in another spelling."""

@@ -10,7 +10,8 @@ JOB = "job"  # the span of the whole job
 
 
 def seed_of(cluster_id: str) -> str:
-    """Returns the seed that gives equal job ids in different clusters different traces."""
+    """Derives the seed of trace ids from the cluster's id, so that equal job ids in different
+    clusters get different trace ids."""
     return blake2b(cluster_id.encode(), digest_size=8).hexdigest()
 
 
@@ -27,7 +28,8 @@ SPREAD, ALL = 0x9E3779B1, 1 << 32  # Multiplicative hashing scatters consecutive
 
 
 def is_recorded(job_id: int, below: int) -> bool:
-    """Returns whether a job is sampled regardless of its outcome. The rate is `below` / ALL."""
+    """Returns whether trace sampling selects this job, regardless of its outcome. The sampling rate
+    is `below` / ALL."""
     return job_id * SPREAD % ALL < below
 
 

@@ -101,8 +101,8 @@ def weekday(day: int) -> int:
 
 
 def next_day(days: Days, from_day: int) -> int | None:
-    """Returns the first day (since 1970) at or after `from_day`, or None when none comes in 50
-    years."""
+    """Returns the first day at or after `from_day` that matches the cron fields `days`, or None if
+    there is none within 50 years. Days are counted from 1970-01-01."""
     if not days.years:
         return _next_in_any_year(days, from_day)
     for year in days.years:
@@ -152,7 +152,8 @@ def _next_plain(days: Days, from_day: int) -> int | None:
 
 @lru_cache(maxsize=CACHE_DAYS_MAX)
 def _stepper(days: Days) -> croniter:
-    """Returns a cached croniter. Sharing it is safe because each caller passes its start time."""
+    """Returns a cached croniter that iterates over the matching days. Sharing it is safe because
+    each caller passes its start time."""
     from croniter import croniter  # Imported late, because most nodes never need it.
 
     monthly, weekly = _written(days.days, 31), _written(days.weekdays, 7)
@@ -185,7 +186,8 @@ def _weekdays(weekday: int, first: int, length: int) -> list[int]:
 
 
 def _nearest(day: int, first: int, length: int) -> int:
-    """Returns the working day nearest to `day` that does not leave the month."""
+    """Implements cron's `W`: returns the Monday to Friday nearest to `day` within the month.
+    `first` is the weekday of the 1st, and `length` is the number of days in the month."""
     beyond = (first + day - 1) % 7 - SATURDAY
     if beyond < 0:
         return day

@@ -92,7 +92,8 @@ class Change(Struct, frozen=True, gc=False):
 
 
 class Stretch(Struct, frozen=True, gc=False):
-    """[start, end) in UTC with one offset, and the offsets of its neighbours."""
+    """An interval [start_s, end_s) of UTC time in which a zone's offset is constant. `before_s` and
+    `following_s` are the offsets before and after the interval."""
 
     start_s: int
     end_s: int
@@ -145,8 +146,8 @@ class Zone:
             changes, at = list(self._changes(year)), 0
 
     def instant_s(self, local_s: int) -> int:
-        """Returns the first instant at which the local time is `local_s`, or has just jumped over
-        it."""
+        """Converts a local time to UTC seconds. A repeated local time gives its first occurrence,
+        and a skipped one gives the instant of the clock change."""
         for stretch in self.stretches(local_s - 2 * DAY_S):
             if local_s < stretch.end_s + stretch.offset_s:
                 return max(stretch.start_s, local_s - stretch.offset_s)
@@ -176,7 +177,8 @@ class Zone:
             left_s, left = right_s, right
 
     def _halve(self, left_s: int, right_s: int, left: int) -> int:
-        """Returns the first second after `left_s` whose offset is no longer `left`."""
+        """Finds an offset change by bisection: returns the first second after `left_s` whose UTC
+        offset is no longer `left`."""
         while right_s - left_s > 1:
             middle_s = (left_s + right_s) // 2
             if self.offset_s(middle_s) == left:
