@@ -431,7 +431,8 @@ class Worker:
         return Client(self.nodes, key=self._credentials.key(), retry_seconds=RETRY_SECONDS)
 
     def _on_registered(self) -> None:
-        """Sets `registered`, unless the options of the tasks have yet to be declared."""
+        """Handles the worker's registration with the cluster. It sets the event `registered`,
+        unless the default options of the tasks must be sent to the cluster first."""
         declarer = self._declarer
         if declarer is not None:
             declarer.registered(self.worker_id)
@@ -466,7 +467,8 @@ class Worker:
             )
 
     async def _warn_of_other_cells(self) -> None:
-        """Warns if `*` promises the queues of all tenants, although some live in other cells."""
+        """Warns if the worker serves all queues (`*`) in a cluster with cells but has chosen no
+        cell. It then gets only the home cell's jobs."""
         if "*" not in self.queues or self._credentials.key() is None or self._credentials.cell:
             return
         await self.registered.wait()
@@ -543,7 +545,8 @@ class Worker:
         self.has_left = True
 
     def left_seconds(self) -> float:
-        """Returns the seconds until the worker, and its program, must have exited."""
+        """Returns the seconds that remain until the shutdown deadline, by which the process must
+        exit."""
         if not self._leave_by:
             return SHUTDOWN_SECONDS
         return max(self._leave_by - asyncio.get_running_loop().time(), LAST_SECONDS)

@@ -76,8 +76,8 @@ class StepOutbox:
         return bool(self._unacked or self._begun)
 
     async def begin(self, key: Key) -> StepsAnswer | None:
-        """Fetches the empty journal of a new function. Returns None if HTTP must be used
-        instead."""
+        """Announces a durable function that has no saved steps to the leader, and returns its empty
+        journal with the job's creation time. Returns None if HTTP must be used instead."""
         if not self.is_taken:
             return None
         answer: asyncio.Future[StepsAnswer | None] = asyncio.get_running_loop().create_future()
@@ -86,14 +86,15 @@ class StepOutbox:
         return await answer
 
     def add(self, store: StepStore) -> None:
-        """Registers a store that has unsent moves and none in flight."""
+        """Queues an attempt's step store, whose unsent moves go into the next frame. The store must
+        have no move in flight."""
         if not self._ready:
             self._wake.set()
         self._ready[store] = None
 
     def frames(self, next_number: Callable[[], int]) -> Iterator[bytes]:
-        """Yields all ready steps as frames. `next_number` supplies the numbers that responses
-        name."""
+        """Yields the queued announcements and completed steps as frames, and passes other moves to
+        HTTP. `next_number` supplies each frame's sequence number."""
         while self._new:
             new, self._new = self._new[:STEPS_AT_ONCE], self._new[STEPS_AT_ONCE:]
             seq = next_number()
@@ -188,7 +189,8 @@ def _empty_journal(created_ms: int, holds: bool) -> StepsAnswer:
 
 
 class JobLease:
-    """The worker's view of its lease. All times are on the event loop's clock."""
+    """Tracks whether the worker certainly still owns its jobs, which the cluster reassigns after a
+    silence of one TTL. All times are on the event loop's clock."""
 
     def __init__(self) -> None:
         self._doubt_seconds = math.inf  # Half the TTL. A longer silence puts the lease in doubt.
@@ -196,14 +198,15 @@ class JobLease:
         self._lapsed_at = -math.inf  # the end of the last silence that was too long
 
     def note_frame(self, at: float) -> None:
-        """Notes that a frame has arrived. The node may have sent it long ago."""
+        """Records that a frame arrived from the node at the time `at`. After a long silence the
+        frame may be old, so the lease counts as lapsed."""
         if at - self._last_frame_at > self._doubt_seconds:
             self._lapsed_at = at
         self._last_frame_at = at
 
     def confirmed(self, asked_at: float, ttl_seconds: float) -> None:
-        """Notes that the cluster has answered a request from `asked_at` with the list of lost
-        jobs."""
+        """Renews the lease from `asked_at`, the time of a request to which the cluster has
+        responded with the jobs that this worker has lost."""
         self._doubt_seconds = ttl_seconds / 2  # Heartbeats in both directions are more frequent.
         self._last_frame_at, self._lapsed_at = asked_at, -math.inf
 
@@ -212,8 +215,8 @@ class JobLease:
         self._last_frame_at = -math.inf
 
     def since(self) -> float:
-        """Returns a conservative time of ownership for a job that arrives now, perhaps after a
-        delay."""
+        """Returns the time at which to assume that the worker owned a job that arrives now. It lies
+        half a TTL in the past, because the assignment may have been delayed."""
         return get_running_loop().time() - self._doubt_seconds
 
     def is_certainly_held(self, held_at: float) -> bool:

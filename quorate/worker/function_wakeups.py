@@ -13,7 +13,7 @@ _polling: set[asyncio.Task[None]] = set()  # The loop holds only weak references
 
 
 def wake(running: Mapping[Key, RunningAttempt], keys: Iterable[Key]) -> None:
-    """Makes each of these attempts that has steps poll its journal."""
+    """Tells the durable functions of these attempts to poll their step journals for ended waits."""
     for key in [*keys]:
         run = running.get(key)
         if (

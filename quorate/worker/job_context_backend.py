@@ -141,7 +141,8 @@ class JobPort:
         return self._executors[context.name].non_retryable
 
     def repeats_of(self, context: Context) -> Collection[str]:
-        """Returns the interruptions after which the task may run again."""
+        """Returns the kinds of interruption ("timeout", "crash", "shutdown") after which the task's
+        jobs may run again."""
         return self._executors[context.name].repeats
 
     def task_of(self, context: Context) -> asyncio.Task[Any] | None:
@@ -166,8 +167,8 @@ class JobPort:
 
     @property
     def is_full(self) -> bool:
-        """Whether idle functions should be suspended, to keep room for waiting jobs that cannot
-        be."""
+        """Whether the worker is close to its limit of waiting jobs. Idle durable functions are then
+        suspended early, to leave room for waiting jobs that cannot be suspended."""
         return len(self._waiting) > WAITING_MAX - MANY_WAITING_JOBS
 
     def hurry_functions(self) -> None:
@@ -177,8 +178,8 @@ class JobPort:
                 run.created_context.function().waits.consider()
 
     def begin_again(self, context: Context, payload: Any) -> bool:
-        """Asks the cluster to restart the job. The attempt counts as held until the cluster
-        answers."""
+        """Asks the cluster to restart the job with this payload (`BeginAgain`). Until the cluster
+        responds, the attempt counts as having an unacknowledged result."""
         renewal = self._loop.create_task(
             self._report_renewal(context, payload), context=Variables()
         )

@@ -211,8 +211,8 @@ async def _throttle(began: float) -> None:
 
 
 class StoreIndex:
-    """A temporary SQLite index of the files whose ids start with `cleans`, so that a sweep needs
-    little memory. Only one thread may use it at a time."""
+    """A temporary SQLite index of the stored files, so that garbage collection needs little memory.
+    It covers the files whose ids have the prefix `cleans`. Only one thread may use it at a time."""
 
     def __init__(self, cleans: str) -> None:
         self._cleans = cleans
@@ -247,8 +247,8 @@ class StoreIndex:
         self._db.execute("COMMIT")
 
     def free_after(self, file_id: str, limit: int, claimed_by: int) -> list[str]:
-        """Returns the next files whose jobs are all forgotten, or that have no job and were written
-        before `claimed_by`."""
+        """Returns the next page of files that are candidates for deletion: the cluster has
+        forgotten all their jobs, or they have no job and were written before `claimed_by`."""
         sql = """
             SELECT file FROM name LEFT JOIN forgotten USING (job) WHERE file > ? GROUP BY file
             HAVING sum(job > 0 AND forgotten.job IS NULL) = 0
@@ -257,7 +257,8 @@ class StoreIndex:
         return [each for (each,) in self._db.execute(sql, (file_id, claimed_by, limit))]
 
     def names_of(self, file_ids: Sequence[str]) -> list[str]:
-        """Returns the names of these files, followed by the names of their marks."""
+        """Returns the names of these files, followed by those of the marker files that record which
+        jobs use them."""
         found = list[tuple[int, str]]()
         for file_id in file_ids:
             found += self._db.execute("SELECT is_mark, name FROM name WHERE file = ?", (file_id,))

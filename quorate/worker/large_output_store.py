@@ -95,8 +95,8 @@ class OutputStore:
         )
 
     async def _limit(self, key: Key) -> OutputLimitAnswer:
-        """Asks for the job's output limit, which is higher if the cluster has to read the
-        output."""
+        """Asks the cluster above which size this job's output must go to the external store. The
+        limit is higher if the cluster itself has to read the output."""
         try:
             found = await self._secrets.transport.request("GET", f"/v1/jobs/{key[0]}/output-limit")
         except NotFound:  # The nodes are of an earlier release.
@@ -120,8 +120,8 @@ async def require_store(outputs: LargeOutputs) -> None:
 
 
 def bounded(output: bytes) -> bytes:
-    """Returns an output that goes to the cluster directly. Raises PayloadInvalid if it is too
-    large."""
+    """Checks the size of an output that goes to the cluster instead of the external store, and
+    returns the output. Raises PayloadInvalid if it is too large."""
     if len(output) > OUTPUT_BYTES_MAX:
         advice = "start the worker with --large-outputs, or return a reference"
         raise _too_large(output, OUTPUT_BYTES_MAX, f": {advice}")
@@ -145,7 +145,8 @@ class StoreOutage:
         self._asking = asyncio.Lock()
 
     async def read(self, work: Callable[[], T]) -> T:
-        """Runs a read. Raises RetryLater during an outage, because the job has not started yet."""
+        """Runs `work`, a read from the store. During an outage it raises RetryLater instead of
+        waiting, because the job has not started yet."""
         if self.is_on and self._asking.locked():
             raise RetryLater(AGAIN_SECONDS, NO_ANSWER)
         try:
@@ -155,8 +156,8 @@ class StoreOutage:
             raise RetryLater(AGAIN_SECONDS, error.message) from None
 
     async def write(self, work: Callable[[], T]) -> T:
-        """Runs a write. The job's work is done, so it waits out an outage as long as it can, and
-        only then raises RetryLater."""
+        """Runs `work`, a write to the store. The job's work is already done, so during an outage it
+        waits as long as it can, and only then raises RetryLater."""
         last = NO_ANSWER
         if not self.is_on:
             try:

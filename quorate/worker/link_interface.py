@@ -57,10 +57,11 @@ class LinkParts:
 
 
 class Link(Protocol):
-    """One way to talk to the cluster."""
+    """The interface of the worker's connection to the cluster, by WebSocket or by long polling."""
 
     async def run(self) -> None:
-        """Serves until `leave`, through any number of reconnects. WorkerRefused ends it."""
+        """Receives jobs and sends reports until `leave`, and reconnects as needed. Raises
+        WorkerRefused if the cluster refuses the worker."""
 
     async def leave(self) -> None:
         """Deregisters the worker. Returns when that is done or has failed."""

@@ -195,7 +195,8 @@ async def require_engines(containers: ContainerRules, engines: Engines) -> None:
 async def end_leftovers(
     executors: Collection[Executor], nodes: list[str], credentials: Credentials
 ) -> None:
-    """While the worker runs, removes work at external engines that no job waits for any more."""
+    """Removes orphaned work at external engines, such as containers or pods that no job waits for
+    any more. It runs as long as the worker does."""
     if any(getattr(each, "cleans_up_orphans", False) for each in executors):
         connect = partial(Transport, nodes, credentials=credentials)
         await extend.hook("engines.end_leftovers")(executors, connect)

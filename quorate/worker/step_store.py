@@ -158,7 +158,8 @@ class StepLink:
         return read(answer.body, JobView).metadata or {}
 
     def wake(self, store: StepStore) -> None:
-        """Schedules a store that has unsent moves and none in flight."""
+        """Schedules the sending of an attempt's unsent moves, over the WebSocket if the node
+        supports that, and otherwise by HTTP. The store must have no move in flight."""
         if self.outbox.is_taken:
             self.outbox.add(store)
         else:

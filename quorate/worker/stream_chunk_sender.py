@@ -26,7 +26,8 @@ KEPT_BYTES_MAX = 64 << 20  # of jobs that have ended
 
 
 class ChunkOutbox:
-    """The outgoing chunks. Only `of` is thread-safe. It sets `wake` when chunks are due."""
+    """Holds the stream chunks of this worker's attempts until they are sent to the leader. It sets
+    the event `wake` when chunks are due. Only the method `of` is thread-safe."""
 
     def __init__(self, wake: asyncio.Event) -> None:
         self.is_taken = False  # whether the node takes pieces
@@ -101,8 +102,8 @@ class ChunkOutbox:
     def frames(
         self, mask: Callable[[bytes], bytes], next_number: Callable[[], int]
     ) -> Iterator[bytes]:
-        """Yields the unsent chunks as frames. `next_number` supplies the numbers that `ack`
-        receives."""
+        """Yields the unsent chunks as frames. `next_number` supplies each frame's sequence
+        number."""
         items: list[tuple[object, ...]] = []
         sent: list[tuple[ChunkBuffer, int]] = []
         size = 0

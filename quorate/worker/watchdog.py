@@ -90,7 +90,8 @@ class Watchdog:
     def registered(
         self, worker_id: str, nodes: Iterable[str], ttl_seconds: float, key: str | None = None
     ) -> None:
-        """Passes on the worker's id and the nodes to contact for it, the likeliest first."""
+        """Tells the watchdog the worker's id, and the nodes to send heartbeats to, the best
+        first."""
         message: dict[str, Any] = {
             "worker_id": worker_id, "nodes": list(nodes), "ttl_seconds": ttl_seconds
         }  # fmt: skip
@@ -101,7 +102,7 @@ class Watchdog:
             self._send(message)
 
     def groups(self, groups: set[int]) -> None:
-        """Passes on the process groups that must end with the worker."""
+        """Tells the watchdog which process groups to kill if the worker dies."""
         self._groups = groups
         self._send({"groups": list(groups)})
 
@@ -123,8 +124,8 @@ class Watchdog:
         self._timer = asyncio.get_running_loop().call_later(pause, self._turn)
 
     def extend_deadline(self, stop_at: float) -> None:
-        """Extends the deadline for new jobs at once, since they may block the loop before the next
-        tick."""
+        """Postpones the time after which the watchdog kills a blocked worker, if new jobs time out
+        later. It is sent at once, because those jobs may block the loop before the next update."""
         if stop_at > self._useful_until:
             self._send_deadline(stop_at)
 

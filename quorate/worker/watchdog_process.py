@@ -46,7 +46,8 @@ CALL = struct.Struct(f"=QQQQd{NAME_BYTES}s")
 
 
 class Json:
-    """The settings that the C scanner of `json` expects."""
+    """The decoder settings for the C scanner of `json`, which the watchdog calls directly because
+    importing `json` would cost memory."""
 
     strict = True
     object_hook = object_pairs_hook = None
@@ -58,7 +59,8 @@ scan = make_scanner(Json)
 
 
 class WatchedWorker:
-    """The watchdog's view of the worker."""
+    """The watchdog's record of the worker process. It sends heartbeats for a blocked worker, kills
+    a hung one, and ends the commands of a dead one."""
 
     def __init__(self, pid: int, mark: str, calls: int) -> None:
         """Starts tracking a worker. `mark` is in the environment of every command that the worker
@@ -172,8 +174,9 @@ class WatchedWorker:
                 return
 
     def hand_over(self) -> None:
-        """Hands back the waiting attempts, one per request, which every release supports. If no
-        node answers, the worker does that itself when its loop resumes."""
+        """Returns to the cluster the attempts that the blocked worker cannot start. It sends one
+        request per attempt, which every release supports. If no node responds, the worker returns
+        them itself when its loop resumes."""
         while self._waiting:
             job_id, attempt = self._waiting.pop(0)
             message = {"worker_id": self.worker_id, "attempt": attempt}

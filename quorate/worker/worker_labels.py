@@ -53,7 +53,8 @@ def price_labels(
     workers: int,
     protocol: str,
 ) -> dict[str, str]:
-    """Returns the price labels for each of `workers` that share a process. Raises ValueError."""
+    """Returns a worker's price labels. The price is divided by `workers`, the number of workers
+    that share the process. Raises ValueError."""
     if regular_price is not None:
         _require_discount(price, regular_price, preemptible, off_peak is not None)
     prices = {PRICE: price, REGULAR_PRICE: regular_price}
@@ -78,8 +79,8 @@ def price_labels(
 
 
 def _require_discount(price: str | None, regular: str, preemptible: bool, off_peak: bool) -> None:
-    """Requires exactly one cause for a discount, because the cost report groups savings by
-    cause."""
+    """Validates a discounted price. It must not exceed the regular price, and needs exactly one
+    cause, `preemptible` or `off_peak`, because the cost report groups savings by cause."""
     if price is None:
         raise ValueError("a regular price needs the price that is actually paid: add --price")
     if require_price(regular) < require_price(price):

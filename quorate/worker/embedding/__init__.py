@@ -173,8 +173,8 @@ class Embedded:
             self._fail(f"the node stopped: {why}")
 
     async def _follow(self, home: DataFolder) -> None:
-        """Follows the node's address until the hosting process exits, and then takes the node
-        over."""
+        """Stays connected to the node that another process hosts, and reconnects if its URL
+        changes. When that process exits, this process starts hosting the node."""
         while not home.take():
             await asyncio.sleep(POLL_SECONDS)
             url = home.url()
