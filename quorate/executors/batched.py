@@ -32,8 +32,8 @@ class _Member(msgspec.Struct, eq=False):
 
 
 class _Group(msgspec.Struct, eq=False):
-    """One batch. The call has the context `variables` of the first job, and logs to that job's
-    log."""
+    """The jobs that share one call of a batch task's function. The call runs with the first job's
+    context variables, and logs to that job's log."""
 
     variables: contextvars.Context
     members: dict[_Member, None] = {}
@@ -60,7 +60,8 @@ class Batched(Executor):
         tools.on_leaving.append(self._begin_all)
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
-        """Decodes the payload, and returns an awaitable that ends with the job's batch."""
+        """Adds the job to a batch, and returns an awaitable of its result. Raises
+        PayloadInvalid."""
         item = self._bind(payload).get(self._parameter)
         try:
             key = self._batch.key_of(item)

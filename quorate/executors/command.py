@@ -210,8 +210,8 @@ def _account() -> dict[str, str]:
 
 
 def _deferred(env: dict[str, str]) -> dict[str, str]:
-    """Renames a command's variables, so that they take effect only inside the sandbox. The
-    interpreter that sets up the sandbox may need the worker's own library path."""
+    """Prefixes the names of a command's environment variables, so that they take effect only inside
+    the sandbox. The interpreter that sets up the sandbox may need the worker's own library path."""
     own = {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
     return own | {confinement.DEFERRED + name: value for name, value in env.items()}
 
@@ -338,7 +338,8 @@ class ProcessGroup:
         return cls(process, sinks)
 
     async def _wait_exit(self) -> None:
-        """Returns when the leader has exited; it is left unreaped, so its id stays ours."""
+        """Waits until the process group's leader has exited. It does not reap the process, so that
+        the system cannot reuse the group's id."""
         try:
             descriptor = os.pidfd_open(self._process.pid)
         except (AttributeError, OSError):  # no Linux, or an old one

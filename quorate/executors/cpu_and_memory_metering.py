@@ -125,7 +125,8 @@ class LoopMeter:
         self.fresh_until_ns = self.ahead_ns = 0
 
     def read(self, now_ns: int) -> None:
-        """Records how far the wall clock, at `now_ns`, is ahead of the thread's CPU time."""
+        """Reads the thread's CPU time, and stores its offset from the wall clock time `now_ns`. For
+        the next SHORT_NS, CPU time is estimated from that offset."""
         self.ahead_ns, self.fresh_until_ns = now_ns - time.thread_time_ns(), now_ns + SHORT_NS
 
     def around(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:

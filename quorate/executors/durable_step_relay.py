@@ -118,8 +118,8 @@ class ProcessSteps:
             self._process.send(wire.CheckWaits())
 
     def ask(self, message: wire.StoreRequest) -> None:
-        """Handles a request, in order. Requests from leftover threads of earlier jobs are
-        ignored."""
+        """Starts handling a step store request from the pool process. Requests keep their order.
+        Those from leftover threads of earlier jobs are ignored."""
         if (
             message.job_number,
             message.attempt,

@@ -32,7 +32,7 @@ IGNORED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class ForkedProcess:
-    """A process that the server has forked, as the worker sees it."""
+    """The worker's handle on a pool process that the fork server has forked."""
 
     def __init__(self, reports: socket.socket) -> None:
         self.pid = 0
@@ -40,7 +40,8 @@ class ForkedProcess:
         self._reports = reports
 
     async def read_report(self) -> None:
-        """Waits for the next report, or until no more can come."""
+        """Reads the next report about the process, which sets `pid` or `returncode`. Returns
+        without one if the socket is closed."""
         loop, data = asyncio.get_running_loop(), b""
         while len(data) < REPORT.size:
             if not (part := await loop.sock_recv(self._reports, REPORT.size - len(data))):

@@ -167,8 +167,8 @@ def _address(payload: FilledPayload, filled: str) -> str:
 
 
 def _sent(headers: dict[str, str]) -> dict[str, str]:
-    """Returns the payload's headers that are sent. Values are stripped, because secrets often end
-    with a line break."""
+    """Returns the payload's headers, without those that set the body's length or accept an
+    unsupported encoding. Values are stripped, because secrets often end with a line break."""
     return {
         name: value.strip()
         for name, value in headers.items()

@@ -140,7 +140,8 @@ class ProcessContext(SyncContext):
 
 
 class Process:
-    """Runs jobs in the main thread, as functions expect, while another thread reads messages."""
+    """The main loop of a pool process. It runs jobs in the main thread, as task functions expect,
+    while another thread reads the worker's messages."""
 
     def __init__(self, link: socket.socket) -> None:
         self._link = link

@@ -30,7 +30,8 @@ NO_STEPS = (
 
 
 class InProcessWorker:
-    """Plays the worker's part of the process protocol, within the same process."""
+    """Stands in for the worker inside a container or another engine. It sends one job to the pool
+    process code, which runs in the same process, and forwards the reports through `Attached`."""
 
     def __init__(self, link: socket.socket, job: Attached) -> None:
         self._link = link
@@ -43,7 +44,8 @@ class InProcessWorker:
             self._link.sendall(wire.framed(message))
 
     def serve(self, module: str, name: str) -> None:
-        """Requests one run. This runs in a thread, because the function needs the main thread."""
+        """Sends the job to the pool process code, and handles its messages until the job ends. This
+        runs in a thread, because the task's function needs the main thread."""
         path = os.path.abspath(sys.argv[0])  # noqa: PTH100 - as the process reads it
         self.send(wire.Begin([module], path, sys.path, logging.INFO))
         while (message := self._read()) is not None:

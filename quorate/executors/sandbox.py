@@ -258,8 +258,9 @@ def _without(path: str, hidden: list[str]) -> Iterator[str]:
 
 
 def _filter_system_calls(libc: ctypes.CDLL, policy: Policy) -> None:
-    """Denies the sockets that neither a namespace nor Landlock confines, and the calls that reach
-    other processes around them: io_uring, key rings and the limits of another process."""
+    """Installs the seccomp filter. It denies the sockets that neither a namespace nor Landlock
+    confines, and the system calls that bypass both: io_uring, key rings and `prlimit` on another
+    process."""
     code, socket, socketpair, prlimit, key_rings, ipc = SYSTEM_CALLS[os.uname().machine]
     program = [
         (LOAD, 0, 0, ARCHITECTURE),
