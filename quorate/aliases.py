@@ -405,7 +405,8 @@ def _follow(name: str, table: dict[str, str]) -> str:
 
 
 class _AliasSpec(ModuleSpec):
-    """The spec of an old name. It is also its own loader."""
+    """The module spec for an old import path. It is also the loader, and returns the module that
+    has the current name."""
 
     def __init__(self, name: str, real: ModuleSpec) -> None:
         super().__init__(name, self, origin=real.origin)  # type: ignore[arg-type]
@@ -414,7 +415,7 @@ class _AliasSpec(ModuleSpec):
 
     @property
     def parent(self) -> str | None:
-        """`python -m` resolves the module's relative imports against this package."""
+        """The real module's package, against which `python -m` resolves relative imports."""
         return self.real.parent
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:

@@ -73,7 +73,8 @@ class Attached:
         self.say("result", value)
 
     def _close(self, pid: int) -> None:
-        """Writes the closing line: the checksum of the result, which the log may have lost."""
+        """Reports the checksum of the result when the program exits, so that the worker can detect
+        a result that the engine's log has lost."""
         if pid == os.getpid():  # A forked child inherits the exit handler.
             with suppress(OSError, ValueError):  # The program may have closed its output.
                 self.say("closed", self._result_sum)

@@ -249,7 +249,8 @@ def added_executors() -> dict[str, str]:
 
 
 def hook(name: str) -> Any:
-    """Returns the implementation of an entry of `HOOKS`, and imports its module if necessary."""
+    """Returns the function or class with which a bundled extension implements a core option, such
+    as "outbox.submit" (see `HOOKS`). Imports its module if necessary."""
     return load(HOOKS[name])
 
 
@@ -265,8 +266,8 @@ def load(target: str) -> Any:
 
 
 def load_added(target: str) -> Any:
-    """Loads like `load`, but raises ExtensionError, because the mistake is in a third party's
-    code."""
+    """Imports the object that a third-party extension has registered as `module:attribute`. Raises
+    ExtensionError if that fails."""
     try:
         return load(target)
     except (ImportError, AttributeError) as error:

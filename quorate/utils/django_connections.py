@@ -51,7 +51,8 @@ class SharedConnections:
         self._running += 1
 
     async def end(self, context: object, error: BaseException | None) -> None:
-        """Checks the connections after a job. A success proves that its connection works."""
+        """Counts a job that ends, and closes broken or expired connections. The check for broken
+        ones is needed only after a failure, because a success proves that the connection works."""
         self._running -= 1
         if error is not None or (self._may_be_old and not self._running):
             from asgiref.sync import sync_to_async

@@ -47,7 +47,8 @@ class JobThreads:
         self._is_closed = False
 
     def run(self, function: Callable[[], Any], waiter: Future | None = None) -> Future:
-        """Returns the function's outcome. Cancelling the outcome does not stop the function.
+        """Runs `function` in a pool thread, and returns a future of its outcome. Cancelling the
+        future does not stop the function.
 
         `waiter` is resolved with None at the same moment. A caller that awaits it instead of the
         outcome can be cancelled and still learn when the function ends.
