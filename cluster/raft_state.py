@@ -44,7 +44,7 @@ from cluster.machine.effects import (
 )
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
-    ISOLATION,
+    LEVEL_12,
     OWN,
     MemberLevels,
     Support,
@@ -349,7 +349,7 @@ class RaftState:
             self._on_fatal(too_new)
 
     def allows_regions(self) -> bool:
-        return self.feature_level >= ISOLATION
+        return self.feature_level >= LEVEL_12
 
     def guests(self) -> tuple[str, ...]:
         split = splits.splits(self.state).current

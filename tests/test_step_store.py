@@ -22,7 +22,7 @@ from cluster.machine.durable import table
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.step_journal import CLEAN_UP, AdvanceFunctions, Record, Save
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.jobs.ending.failed_attempts import cancelled_for
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -205,7 +205,7 @@ async def test_a_replay_that_outruns_the_disk_waits_for_it(
     await replicas.settle()
 
 
-@pytest.mark.parametrize("level", [ISOLATION - 1, ISOLATION])
+@pytest.mark.parametrize("level", [LEVEL_12 - 1, LEVEL_12])
 async def test_large_values_have_their_own_limit_from_level_12_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int
 ) -> None:
@@ -215,7 +215,7 @@ async def test_large_values_have_their_own_limit_from_level_12_on(
     first, second = replicas.save(), replicas.save()
     assert isinstance(first, PerJob)
     assert isinstance(second, PerJob)
-    assert (Rejected.FULL in first.codes) == (level < ISOLATION)
+    assert (Rejected.FULL in first.codes) == (level < LEVEL_12)
     assert Rejected.FULL in second.codes
     await replicas.settle()
 

@@ -33,7 +33,7 @@ def steps(jobs: int, folder: Path) -> list[Step]:
 def _saving(steps: int) -> Callable[[], Work]:
     async def run() -> None:
         tools, outbox = Tools(FUNCTIONS), ReportQueue()
-        outbox.columns = outbox.steps.is_taken = True
+        outbox.columns = outbox.steps.is_supported = True
         runner = Runner(executors_for(app.tasks.values(), tools), outbox, FUNCTIONS)
         runner.steps = StepLink(["http://127.0.0.1:1"], Credentials(None), outbox.steps)
         ids, payloads = list(range(1, FUNCTIONS + 1)), [b"%d" % steps] * FUNCTIONS

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from cluster.machine.commands import RaiseLevel, encode_entry
-from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, MANY
+from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, HIGHEST_LEVEL, LEVEL_4
 from cluster.raft_state import BatchCallback, RaftState
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Rollout:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = Random(f"rollout {world.seed}")
-        self._old = self._rng.randrange(MANY, NEW)
+        self._old = self._rng.randrange(LEVEL_4, NEW)
         self.releases = defaultdict[str, int](lambda: self._old)  # by node id
         self.level = BASE_LEVEL  # as far as any node knows
         self.refusals = 0

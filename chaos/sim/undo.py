@@ -14,7 +14,7 @@ from chaos.sim.client import RETRY, SimClient
 from cluster.machine.command_results import Numbered, PerJob, Rejected, Undone
 from cluster.machine.commands import CancelJobs, JobGroup
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.log import BeginUndo, Undo
@@ -32,7 +32,7 @@ class UndoClient(SimClient):
     other order."""
 
     async def _work(self) -> None:
-        while (await self._leading()).raft.state.level < RELAYS:  # noqa: ASYNC110
+        while (await self._leading()).raft.state.level < LEVEL_10:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
         while not self.stopped:
             await asyncio.sleep(self.world.rng.expovariate(self.world.load))

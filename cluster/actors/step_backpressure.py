@@ -18,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.durable import table
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.durable.table import SHARE
@@ -62,7 +62,7 @@ class StepCapacity:
     def fraction_used(self, size: int, large: int) -> float:
         """Return the fraction of the cluster's limit that `size` bytes of records use, if `large`
         of those bytes are in large values."""
-        in_memory = size - large if self._state().level >= ISOLATION else size
+        in_memory = size - large if self._state().level >= LEVEL_12 else size
         return max(in_memory / table.BYTES_MAX, size / self._limit_bytes)
 
     def fill(self, tenant: str | None = None) -> float:
@@ -140,7 +140,7 @@ class StepCapacity:
             return False
         size = functions.size_bytes + functions.bytes_of[row.tenant] // SHARE
         on_disk = large.total + large.by_owner.get(row.tenant, 0) // SHARE
-        in_memory = size - on_disk if state.level >= ISOLATION else size
+        in_memory = size - on_disk if state.level >= LEVEL_12 else size
         return (
             size < self._limit_bytes + TURN_BYTES
             and in_memory + TURN_BYTES <= table.BYTES_MAX

@@ -44,7 +44,7 @@ from cluster.machine.alerts.table import (
 )
 from cluster.machine.checkins import RESOURCE_TYPE as CHECKIN
 from cluster.machine.checkins import checkins
-from cluster.machine.feature_level_support import HOLDS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 from quorate.wire import alerts as wire
 from quorate.wire.alerts import AlertView, EscalationView, IncidentView
@@ -210,7 +210,7 @@ async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
     """Incidents that were announced in the same message are acknowledged together. Repeating the
     request changes nothing, and the response names who acknowledged first."""
     services = call.services
-    require_level(services.raft.feature_level, ISOLATION, "acknowledging an incident needs")
+    require_level(services.raft.feature_level, LEVEL_12, "acknowledging an incident needs")
     row = _find_incident(call)
     if row.fired_ms and not row.over_ms and not _is_acknowledged(services, row):
         by = PRINCIPAL.get().label or "somebody without a key"
@@ -275,7 +275,7 @@ def _command(
     """Validates the escalation and builds the command that stores the alert."""
     if escalation is None:
         return SetAlert(row.name, row)
-    require_level(services.raft.feature_level, ISOLATION, "alerts with an escalation need")
+    require_level(services.raft.feature_level, LEVEL_12, "alerts with an escalation need")
     notify = _channels(services, escalation.notify, "/escalation/notify")
     return SetEscalatingAlert(row.name, row, to_ms(escalation.after_seconds), notify)
 
@@ -331,6 +331,6 @@ def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[s
                 "workers are counted for all tenants together, so a tenant's alert on workers "
                 "must watch a queue, not a task",
             )
-        require_level(services.raft.feature_level, HOLDS, "alerts on tasks of one tenant need")
+        require_level(services.raft.feature_level, LEVEL_9, "alerts on tasks of one tenant need")
         scope = TENANT_TASK
     return scope, with_tenant(subject)

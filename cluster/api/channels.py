@@ -25,7 +25,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
 from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.queue_and_task_controls import MESSAGES, Kind
 from cluster.machine.state import State
 from quorate.wire.base import Items
@@ -86,7 +86,7 @@ def channel_warnings(services: Services) -> list[str]:
         )
     if len(broken) > WARNINGS_MAX:
         warnings.append(f"alerts have also not reached {len(broken) - WARNINGS_MAX} other channels")
-    if services.raft.feature_level >= HOLDS:  # Lower levels do not record deliveries.
+    if services.raft.feature_level >= LEVEL_9:  # Lower levels do not record deliveries.
         used = {name for user in _users(state) for name in user.notify}
         new = [without_tenant(row.name) for row in rows if not row.tried_ms and row.name in used]
         if new:
@@ -223,7 +223,7 @@ async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
         answer = DeliveryView(False, str(error))
     finally:
         await sender.close()
-    if services.raft.feature_level >= HOLDS:
+    if services.raft.feature_level >= LEVEL_9:
         await propose(services, delivery_note(row, "" if answer.delivered else answer.detail))
     return answer
 

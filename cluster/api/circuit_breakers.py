@@ -12,7 +12,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.limits import limit_answer, subject_of
 from cluster.api.tasks import task_answer, task_of
 from cluster.machine import views
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Subject
 from quorate.wire.limits import BreakerRequest, LimitView
@@ -51,5 +51,5 @@ async def break_key(call: Call[BreakerRequest, Query]) -> LimitView:
 async def _set_breaker(
     services: Services, kind: Literal["task", "key"], name: str, value: str, request: BreakerRequest
 ) -> None:
-    require_level(services.raft.feature_level, SHARING, "breakers need")
+    require_level(services.raft.feature_level, LEVEL_6, "breakers need")
     await propose(services, SetBreaker(kind, name, value, request.open, request.note))

@@ -423,17 +423,17 @@ class EndpointHandler:
 
     async def _read(self, request: web.Request) -> bytes:
         """Reads the body. If Content-Length is too large, it is rejected without being read."""
-        self.require_fit(request.content_length or 0)
+        self.require_body_size(request.content_length or 0)
         if self.endpoint.on_refusal is not None and DROPPED_BYTES_HEADER in request.headers:
-            self.require_fit(self._body_bytes_max + 1)
+            self.require_body_size(self._body_bytes_max + 1)
         raw = await request.read()
-        self.require_fit(len(raw))
+        self.require_body_size(len(raw))
         return raw
 
     def fits(self, size: int) -> bool:
         return size <= self._body_bytes_max
 
-    def require_fit(self, size: int) -> None:
+    def require_body_size(self, size: int) -> None:
         """Raises ProblemError for a body that is too long."""
         if not self.fits(size):
             message = f"the body of this request may have {self._body_bytes_max} bytes at most"

@@ -310,7 +310,7 @@ def require_level(level: int, needed: int, what: str) -> None:
         )
 
 
-def require_fit(text: str, pattern: str, rule: str, pointer: str) -> None:
+def require_pattern(text: str, pattern: str, rule: str, pointer: str) -> None:
     """Raises ProblemError unless `text` matches `pattern`. Use it instead of a pattern in the
     field's type if a body may repeat the field thousands of times, because the decoder would check
     each occurrence.

@@ -28,7 +28,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.base import pagination as pages
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import (
     NO_RATE,
@@ -129,7 +129,7 @@ def limit_command(
         )
     if rate is None and concurrency is UNSET and not more:
         return None
-    require_level(services.raft.feature_level, SHARING, "limits need")
+    require_level(services.raft.feature_level, LEVEL_6, "limits need")
     most = None if concurrency is UNSET else concurrency or 0
     return SetLimit(*subject, most, rate, **more)
 
@@ -209,7 +209,7 @@ async def _put(call: Call[LimitRequest, Query]) -> LimitView:
 
 async def _set_paused(call: Call[Any, Any], paused: bool, note: str = "") -> LimitView:
     services, subject = call.services, subject_of(call)
-    require_level(services.raft.feature_level, SHARING, "pausing keys needs")
+    require_level(services.raft.feature_level, LEVEL_6, "pausing keys needs")
     await propose(services, SetLimit(*subject, paused=paused, note=note))
     return limit_answer(services, views.limit(services.raft.state, subject))
 

@@ -31,7 +31,7 @@ from cluster.machine import views
 from cluster.machine.access.tenant_task_names import OF_TENANT
 from cluster.machine.base import pagination as pages
 from cluster.machine.commands import CancelJobs
-from cluster.machine.feature_level_support import HOLDS, REPAIRS, SHARING
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_6, LEVEL_9
 from cluster.machine.limits.table import Limit, Subject, rate_text
 from cluster.machine.queue_and_task_controls import EVERY, Kind, SetControl
 from cluster.machine.views import JobFilter, QueueView
@@ -221,7 +221,7 @@ async def set_control(
 ) -> None:
     if change.paused is UNSET and change.note is UNSET and jobs_max is None:
         return
-    needed = HOLDS if OF_TENANT in name else SHARING if name == EVERY else REPAIRS
+    needed = LEVEL_9 if OF_TENANT in name else LEVEL_6 if name == EVERY else LEVEL_5
     require_level(
         services.raft.feature_level, needed, "pausing queues or tasks and setting jobs_max need"
     )

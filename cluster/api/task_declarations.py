@@ -37,7 +37,7 @@ from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.api.schedules.task_defaults_sync import follow_at_once
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.task_declarations import (
     DEFINITION_BYTES_MAX,
     Declaration,
@@ -72,7 +72,7 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
     """The options apply to later jobs of these tasks in the worker's queues. Repeating the request
     changes nothing."""
     services, request = call.services, call.body
-    require_level(services.raft.feature_level, ISOLATION, "declared options of tasks need")
+    require_level(services.raft.feature_level, LEVEL_12, "declared options of tasks need")
     queues = _by_tenant(services, request.queues)
     slices, refused = Slices(services.clock), list[wire.NotDeclared]()
     tasks: dict[str, TaskOptions] = {}

@@ -29,7 +29,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.tenant_task_names import OF_TENANT, named
 from cluster.machine.base import pagination as pages
-from cluster.machine.feature_level_support import HOLDS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
 from cluster.machine.limits.table import Subject
 from cluster.machine.task_declarations import DeleteDeclaration, row_name
 from quorate.wire import tasks as wire
@@ -62,8 +62,8 @@ def task_of(call: Call[Any, Any]) -> str:
     given, principal, state = call.path("name"), PRINCIPAL.get(), call.services.raft.state
     tenant, task = principal.tenant, given
     if tenant:
-        require_level(state.level, HOLDS, "pausing and limiting the tasks of one tenant needs")
-    elif state.level >= HOLDS:
+        require_level(state.level, LEVEL_9, "pausing and limiting the tasks of one tenant needs")
+    elif state.level >= LEVEL_9:
         tenant, _, task = given.partition(".")
         if not task or tenant not in access_views.tenants(state) or views.has_task(state, given):
             return given
@@ -124,7 +124,7 @@ async def get_task(call: Call[None, Query]) -> wire.TaskNameView:
 )
 async def forget_task_options(call: Call[None, Query]) -> None:
     """The next worker that starts with the task declares them again."""
-    require_level(call.services.raft.feature_level, ISOLATION, "declared options of tasks need")
+    require_level(call.services.raft.feature_level, LEVEL_12, "declared options of tasks need")
     tenant, _, task = task_of(call).rpartition(OF_TENANT)
     await propose(call.services, DeleteDeclaration(row_name(tenant, task)))
     await follow_at_once(call.services, (task,))

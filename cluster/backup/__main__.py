@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from cluster.clock import SystemClock
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.ids_after_restore import TOKEN_MAX
 from cluster.settings import Settings, SettingsError, without_credentials
 from quorate.wire.parsing.timestamps import parse_moment
@@ -201,7 +201,7 @@ def _check_fence(token: int, settings: Settings) -> None:
         raise _WrongArgument(f"--fence-above takes a lock's fencing token, from 0 to {TOKEN_MAX}")
     if not allows_fencing(settings.feature_level_max):
         raise _WrongArgument(
-            f"--fence-above needs feature level {ISOLATION}, but feature_level_max is "
+            f"--fence-above needs feature level {LEVEL_12}, but feature_level_max is "
             f"{settings.feature_level_max}: raise or remove that setting"
         )
 

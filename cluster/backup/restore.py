@@ -21,7 +21,7 @@ from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, RaiseLevel, RemoveWorker
 from cluster.machine.effects import Finished
-from cluster.machine.feature_level_support import ISOLATION, MANY, REPAIRS
+from cluster.machine.feature_level_support import LEVEL_4, LEVEL_5, LEVEL_12
 from cluster.machine.ids_after_restore import await_incarnation
 from cluster.machine.queue_and_task_controls import MESSAGES, SetControl
 from cluster.machine.state import State
@@ -234,7 +234,7 @@ def allows_fencing(level_max: int) -> bool:
     """Return whether the limit `level_max` (0: none) permits the feature level at which fencing
     tokens follow the clock.
     """
-    return not level_max or level_max >= ISOLATION
+    return not level_max or level_max >= LEVEL_12
 
 
 def detach(
@@ -251,7 +251,7 @@ def detach(
     running = sum(len(row.running) for row in state.tables.workers.values())
     removals = [RemoveWorker(worker_id, True, REASON) for worker_id in workers]
     # Use a lower feature level here, so that no job is suspected of having crashed its worker.
-    level, state.level = state.level, min(state.level, MANY)
+    level, state.level = state.level, min(state.level, LEVEL_4)
     _, effects = apply(state, Batch(state.epoch, state.now_ms, [*removals], state.setbacks))
     state.level = level
     state.next_job_id += ids_skipped
@@ -259,8 +259,8 @@ def detach(
     if is_quiet(state) and not state.tables.controls.holds(MESSAGES):
         quiet = SetControl("task", MESSAGES[1], True, REASON)
         apply(state, Batch(state.epoch, state.now_ms, [quiet], state.setbacks))
-    if allows_fencing(level_max) and state.level < ISOLATION:
-        apply(state, Batch(state.epoch, state.now_ms, [RaiseLevel(ISOLATION)], state.setbacks))
-    if not level_max or level_max >= REPAIRS:
+    if allows_fencing(level_max) and state.level < LEVEL_12:
+        apply(state, Batch(state.epoch, state.now_ms, [RaiseLevel(LEVEL_12)], state.setbacks))
+    if not level_max or level_max >= LEVEL_5:
         await_incarnation(state)
     return running, effects.jobs_finished

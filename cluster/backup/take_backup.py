@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from cluster.consensus import SnapshotError, SnapshotFileError, read_copy
-from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.state import State
 
 from .atomic_files import replace_file
@@ -66,7 +66,7 @@ async def _take(source: Source, state: State, now_ms: int, with_history: bool) -
         if with_history:
             file = opened.enter_context(tempfile.TemporaryFile(dir=source.scratch))
             # At this level, no earlier release will read the backup.
-            as_stored = state.level >= RELAYS
+            as_stored = state.level >= LEVEL_10
             await write_history(source.history, index, file, as_stored=as_stored)
             files[HISTORY] = file
             parts[HISTORY] = await asyncio.to_thread(measure, file)

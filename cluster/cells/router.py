@@ -86,7 +86,7 @@ class Router:
             )
         if endpoint.upgrade:
             return await self._relay(request, cells[0], principal)
-        served.require_fit(request.content_length or 0)
+        served.require_body_size(request.content_length or 0)
         if len(cells) > 1:
             return await self._search(request, endpoint, cells)
         answer = await self._send(request, endpoint, cells[0])
@@ -404,7 +404,7 @@ async def targets_of(
         choice.allow([default], "what you address with `--cell` or `@`")
     _apply_url(state, choice, request, endpoint)
     if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):
-        served.require_fit(request.content_length or 0)
+        served.require_body_size(request.content_length or 0)
         part = _decode(await request.read(), request.headers.get("Content-Type"))
         if path == "/v1/schedules" and isinstance(part, Names):
             choice.name("schedule", part.id)

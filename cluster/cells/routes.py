@@ -45,7 +45,7 @@ from cluster.machine.cells import (
     Urls,
 )
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.views import JobFilter
 from quorate.wire.base import Items
@@ -160,7 +160,7 @@ async def put_cell(call: Call[CellRequest, Query]) -> CellView:
     are replaced with those of `home`. If the request fails midway, repeat it."""
     services, name, raft = call.services, call.path("name"), call.services.raft
     require_on(services)
-    require_level(raft.feature_level, ISOLATION, "cells need")
+    require_level(raft.feature_level, LEVEL_12, "cells need")
     if name in (HOME, "all"):
         raise ProblemError("conflict", f"The cell name {name} is reserved. Choose another.")
     scheme = raft.own_url.partition("://")[0]
@@ -286,7 +286,7 @@ def _packed(answer: Struct) -> web.Response:
 async def join_cells(call: Call[None, Query]) -> web.Response:
     services, raft = call.services, call.services.raft
     request: JoinRequest = _decoded(call, JoinRequest)
-    require_level(raft.feature_level, ISOLATION, "a new cell needs")
+    require_level(raft.feature_level, LEVEL_12, "a new cell needs")
     own, opening = tables.identity(raft.state), views.access_activation(raft.state)
     is_related = opening is not None and hmac.compare_digest(
         opening.node_secret, request.node_secret

@@ -23,7 +23,7 @@ from cluster.consensus.network.listener import split_address
 from cluster.machine import cells as tables
 from cluster.machine.cells import CELLS_MAX, HOME, CellName, PutCell
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.splits import BeginSplit, CancelSplit, Split, splits
 from cluster.machine.splitting.reducers import ineligible_tenants
 from quorate.wire.cells import SplitRequest, SplitView
@@ -69,7 +69,7 @@ async def put_split(call: Call[SplitRequest, Query]) -> SplitView:
     services, request, raft = call.services, call.body, call.services.raft
     _require_own(services, call.path("name"))
     require_on(services)
-    require_level(raft.feature_level, ISOLATION, "a split needs")
+    require_level(raft.feature_level, LEVEL_12, "a split needs")
     tenants, members = tuple(sorted({*request.tenants})), tuple(sorted({*request.members}))
     asked = request.into, tenants, members
     last = _last_split(services)

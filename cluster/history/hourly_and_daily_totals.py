@@ -321,7 +321,7 @@ def _between(from_ms: Sequence[int], to_ms: Sequence[int]) -> list[int]:
     return [max(each, 0) for each in found] if min(found, default=0) < 0 else found
 
 
-class Totals:
+class TotalsAggregator:
     """Aggregates newly written chunks of finished jobs into the hourly and daily totals, and
     computes their search signatures. It only reads; `write_totals` stores the results."""
 

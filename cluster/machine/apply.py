@@ -26,8 +26,8 @@ from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
-    REPAIRS,
-    SHARING,
+    LEVEL_5,
+    LEVEL_6,
     is_known,
 )
 from cluster.machine.jobs import lock_handover, same_entry_assignment
@@ -101,7 +101,7 @@ def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result]
         return [Rejected.STALE_EPOCH] * len(batch.commands), effects
     # Advance the replicated time, and fire the timers that are due.
     if batch.now_ms > state.now_ms:
-        if batch.now_ms - state.now_ms >= LEAP_MS and state.level >= REPAIRS:
+        if batch.now_ms - state.now_ms >= LEAP_MS and state.level >= LEVEL_5:
             state.leaps = with_leap(state.leaps, state.now_ms, batch.now_ms)
         state.now_ms = batch.now_ms
     if is_new_leader and state.tables.locks:
@@ -294,7 +294,7 @@ def _roll_digest(state: State, results: list[Result]) -> None:
         totals.retries,
         totals.fired,
     )
-    if state.level < SHARING:
+    if state.level < LEVEL_6:
         _roll_legacy_digest(state, results, counters)
         return
     # Rarely used tables are included only occasionally, at the same entries on every node.
@@ -306,7 +306,7 @@ def _roll_digest(state: State, results: list[Result]) -> None:
 
 
 def _roll_legacy_digest(state: State, results: list[Result], counters: tuple[int, ...]) -> None:
-    """Update the digest as levels below SHARING do, so that old logs and older members still
+    """Update the digest as levels below LEVEL_6 do, so that old logs and older members still
     match."""
     digest = zlib.crc32(_encode(counters), zlib.crc32(_encode(results), state.digest))
     tables = state.tables

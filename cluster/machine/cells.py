@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cluster.machine.access.api_keys import Key, KeyId, Opening
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.trusted_sso_issuers import SignOn, SignOns
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -357,7 +357,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 
 RESOURCE_TYPE = ResourceType(
     name="cell",
-    level=ISOLATION,
+    level=LEVEL_12,
     tables=(Identities, Cells, Placements),
     commands=(JoinCells, CopyDirectory),
     audited={PutCell: "change", PlaceTenant: "change", ConfirmDirectory: "confirm"},

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.named_resources import (
     Delete,
     Name,
@@ -196,7 +196,7 @@ def record_checkin(state: State, command: HearCheckin, effects: Effects) -> Resu
 
 RESOURCE_TYPE = ResourceType(
     name="checkin",
-    level=RELAYS,
+    level=LEVEL_10,
     tables=(Checkins,),
     commands=(HearCheckin,),
     audited={PutCheckin: "store", DeleteCheckin: "delete"},
@@ -204,6 +204,6 @@ RESOURCE_TYPE = ResourceType(
     of_tenants=("checkin",),
     forget=forget_named(Checkins),
     sealed={PutCheckin: ("secret",), HearCheckin: ("message",)},
-    sealed_since=ISOLATION,
+    sealed_since=LEVEL_12,
     refusals=named_refusals("check-in", "unknown_checkin", Checkins),
 )

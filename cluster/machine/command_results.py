@@ -94,7 +94,7 @@ class Scheduled(Struct, array_like=True, frozen=True, gc=False):
 
 
 class Versioned(Scheduled, array_like=True, frozen=True, gc=False):
-    """A schedule's id and new version, from level REPAIRS on. The version is returned because
+    """A schedule's id and new version, from level 5 on. The version is returned because
     another change may be applied before the response is written."""
 
     version: int

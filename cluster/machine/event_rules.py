@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
 from cluster.machine.base.resource_type import all_but_name
 from cluster.machine.workflows.output_conditions import Condition
@@ -78,7 +78,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     if row is None:
         return f"rule {command.name}", None
     shown = all_but_name(row)
-    if state.level >= ISOLATION:
+    if state.level >= LEVEL_12:
         when = [(each.pointer, each.comparison) for each in row.when]
         shown |= {"job": audited_job(row.job), "when": when}
     return f"rule {command.name}", shown
@@ -86,11 +86,11 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 
 RESOURCE_TYPE = named_resource_type(
     "rule",
-    RELAYS,
+    LEVEL_10,
     Rules,
     PutRule,
     DeleteRule,
     audit_view=_audit_view,
     sealed={PutRule: ("job", "when")},
-    sealed_since=ISOLATION,
+    sealed_since=LEVEL_12,
 )

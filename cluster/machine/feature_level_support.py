@@ -20,17 +20,17 @@ from msgspec.structs import fields
 
 from cluster.machine.base.feature_levels import (
     BASE_LEVEL,
-    BILLS,
-    BROUGHT,
-    CORRECTIONS,
-    HOLDS,
-    ISOLATION,
-    LINES,
-    MANY,
-    PROMPT,
-    RELAYS,
-    REPAIRS,
-    SHARING,
+    LEVEL_3,
+    LEVEL_4,
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_7,
+    LEVEL_8,
+    LEVEL_9,
+    LEVEL_10,
+    LEVEL_11,
+    LEVEL_12,
+    LEVEL_DESCRIPTIONS,
 )
 from cluster.machine.resource_types import RESOURCE_TYPES
 
@@ -41,7 +41,7 @@ COMMAND_LEVELS: dict[type, int] = {
     for resource_type in RESOURCE_TYPES
     for each in (*resource_type.commands, *resource_type.audited)
 }
-# The level of each field that was appended to a command, or to a value in one, after level MANY.
+# The level of each field that was appended to a command, or to a value in one, after level 4.
 # Code that sets such a field must check the level, because older releases ignore the field.
 FIELDS: dict[str, int] = {
     name: level
@@ -53,7 +53,7 @@ FIELDS: dict[str, int] = {
 # A description of each level that this release knows. A `ResourceType` may add a level of its own.
 LEVELS: dict[int, str] = {
     **{resource_type.level: f"{resource_type.name}s" for resource_type in RESOURCE_TYPES},
-    **BROUGHT,
+    **LEVEL_DESCRIPTIONS,
 }
 HIGHEST_LEVEL = max(LEVELS)
 

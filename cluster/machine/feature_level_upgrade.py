@@ -8,12 +8,12 @@ from cluster.machine.commands import RaiseLevel
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import (
-    CORRECTIONS,
-    HOLDS,
-    ISOLATION,
-    LINES,
-    REPAIRS,
-    SHARING,
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_7,
+    LEVEL_8,
+    LEVEL_9,
+    LEVEL_12,
 )
 from cluster.machine.state import State
 from cluster.machine.workflows.unique_keys import migrate_workflow_keys
@@ -24,24 +24,24 @@ from cluster.machine.workflows.wait_steps import arm_pause_deadline
 def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
     """Raise the level without checking that this release supports it, because all members must
     apply the same change. A member that does not support the level stops before its next entry."""
-    if state.level < REPAIRS <= command.level:
+    if state.level < LEVEL_5 <= command.level:
         state.leaps = ((0, state.now_ms),)  # earlier jumps of time were not recorded
         state.tables.order_idle_queues()  # nor was this order
-    if state.level < SHARING <= command.level:
+    if state.level < LEVEL_6 <= command.level:
         # a new definition may have lowered `accounted_ms`
         for row in state.tables.schedules.values():
             row.last_nominal_ms = min(row.last_nominal_ms, row.accounted_ms)
-    if state.level < CORRECTIONS <= command.level:
+    if state.level < LEVEL_7 <= command.level:
         state.tables.job_keys.recount_running(state.tables)  # corrected costs left wrong numbers
         for flow in state.tables.workflows.by_id.values():
             flow.unjudged = True  # older releases restored members without it
-    if state.level < LINES <= command.level:
+    if state.level < LEVEL_8 <= command.level:
         state.lanes_changed = [row.job_id for row in state.tables.lock_queues.rows()]
     was, state.level = state.level, max(state.level, command.level)
-    if was < HOLDS <= state.level:
+    if was < LEVEL_9 <= state.level:
         for flow in state.tables.workflows.by_id.values():
             arm_pause_deadline(state, flow)  # pauses had no timer before
         migrate_workflow_keys(state)
-    if was < ISOLATION <= state.level:
+    if was < LEVEL_12 <= state.level:
         retention.take_over(state)
     return DONE

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
 from cluster.machine.base.resource_type import SEALED_GROWTH
 from cluster.machine.event_rules import audited_job
@@ -56,18 +56,18 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     if row is None:
         return f"hook {command.name}", None
     shown: dict[str, Any] = {"sender": row.sender, "job": row.job, "events": row.events}
-    if state.level >= ISOLATION:
+    if state.level >= LEVEL_12:
         shown |= {"job": audited_job(row.job), "version": row.version}
     return f"hook {command.name}", shown
 
 
 RESOURCE_TYPE = named_resource_type(
     "hook",
-    RELAYS,
+    LEVEL_10,
     Hooks,
     PutHook,
     DeleteHook,
     audit_view=_audit_view,
     sealed={PutHook: ("secrets", "job")},
-    sealed_since=ISOLATION,
+    sealed_since=LEVEL_12,
 )

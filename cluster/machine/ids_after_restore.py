@@ -27,7 +27,7 @@ from cluster.machine.commands import BeginLife, Command, RaiseLevel
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import (
     COMMAND_LEVELS,
-    ISOLATION,
+    LEVEL_12,
     CommonLevels,
     MemberLevels,
 )
@@ -73,7 +73,7 @@ def opening(
     if state.awaits_incarnation:
         place = int(incarnation, 16) % PLACES + 1
         ids, counts = place * IDS_APART, place * COUNTS_APART
-        if state.level >= ISOLATION:
+        if state.level >= LEVEL_12:
             clock_ms = clock_ms if 0 < clock_ms < CLOCK_MAX_MS else 0
             attempts = _attempts_from(state, clock_ms, counts)
             tokens = _tokens_from(state, clock_ms, ids)

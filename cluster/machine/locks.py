@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.sorted_dict import Ordered, Search, names_after
@@ -424,9 +424,9 @@ def _audit_view(state: State, command: SizeLock) -> tuple[str, Any]:
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Release a deleted tenant's locks, so that a new tenant of that name does not wait for them.
-    Below level ISOLATION only their sizes are reset. Running jobs keep their locks."""
+    Below level 12 only their sizes are reset. Running jobs keep their locks."""
     for row in [row for row in state.tables.locks.rows() if row.name.startswith(f"{tenant}.")]:
-        if state.level >= ISOLATION:
+        if state.level >= LEVEL_12:
             of_jobs = tuple(holder for holder in row.holders if not holder.ttl_ms)
             _pass_on(state, replace(row, holders=of_jobs, queue=(), size=1), effects)
         elif row.size > 1:
@@ -457,7 +457,7 @@ def lock_circle(state: State, name: str, owner: str) -> list[str]:
 
 RESOURCE_TYPE = ResourceType(
     name="lock",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(Locks,),
     commands=(AcquireLock, RenewLock, ReleaseLock),
     audited={SizeLock: "change"},

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.named_resources import forget_named
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.base.resource_type import ResourceType
@@ -128,9 +128,9 @@ class Events(Rows[str, Event]):
 
 RESOURCE_TYPE = ResourceType(
     name="event",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(Events,),
-    later={ISOLATION: (PublishEvent, MakeRoomForEvent)},
+    later={LEVEL_12: (PublishEvent, MakeRoomForEvent)},
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},
     reducers=("workflows.event_delivery",),

@@ -18,7 +18,7 @@ from cluster.machine.access.tenant_task_names import (
     own_task,
     task_owner,
 )
-from cluster.machine.base.feature_levels import REPAIRS
+from cluster.machine.base.feature_levels import LEVEL_5
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.sorted_dict import Ordered
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 CONTROLS_MAX, CONTROLS_SHARE = 10_000, 1_000
 NAME_CHARACTERS_MAX = 200
-EVERY = "*"  # pausing this queue pauses all queues, from level SHARING on
+EVERY = "*"  # pausing this queue pauses all queues, from level 6 on
 # The queue and task of alert notifications, which still run when everything is paused.
 MESSAGES = ("notifications", "quorate.notify")
 
@@ -93,7 +93,7 @@ class Controls(Rows[tuple[str, str], Control]):
         self.paused_queues: set[str] = set()
         self.paused_tasks: set[str] = set()
         self.paused_own: set[str] = set()  # the paused tasks that belong to a tenant
-        self.knows_tenants = True  # False before HOLDS
+        self.knows_tenants = True  # False before LEVEL_9
         self.usage = Usage()
 
     def find(self, kind: Kind, name: str) -> Control:
@@ -190,7 +190,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="queue",
-    level=REPAIRS,
+    level=LEVEL_5,
     tables=(Controls,),
     audited={SetControl: "change"},
     audit_view=_audit_view,

@@ -20,8 +20,8 @@ from cluster.machine.durable.table import Functions
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
-    ISOLATION,
-    REPAIRS,
+    LEVEL_5,
+    LEVEL_12,
     refusal,
 )
 from cluster.machine.jobs import lifecycle
@@ -82,7 +82,7 @@ class Header(Struct, array_like=True, gc=False):
     setbacks: int = 0
     leaps: tuple[Leap, ...] = ()
     version_gone: int = 0
-    # Written from level ISOLATION on:
+    # Written from level 12 on:
     attempts_from: int = 0  # 0: the same as `counts_from`
     tokens_from: int = 0
     next_token: int = 0
@@ -104,7 +104,7 @@ class UniqueEntry(Struct, array_like=True, gc=False):
     key: str
     job_id: int
     expires_ms: int
-    end: int = 0  # from level HOLDS on
+    end: int = 0  # from level 9 on
     results: tuple[tuple[str, int], ...] = ()
 
 
@@ -185,7 +185,7 @@ def _header(state: State) -> tuple[object, ...]:
         state.next_token,
     )  # fmt: skip
     fields = msgspec.structs.astuple(header)
-    return fields if state.level >= ISOLATION else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
+    return fields if state.level >= LEVEL_12 else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
 
 
 def load(
@@ -317,7 +317,7 @@ class Loader:
         for schedule_id, workflow_id in self._state.tables.workflows.scheduled():
             self._state.tables.add_run(schedule_id, workflow_id)
         self._state.tables.count_tenants()
-        if self._state.level >= REPAIRS:
+        if self._state.level >= LEVEL_5:
             self._state.tables.load_idle_queues()
         try:
             self._arm_timers()

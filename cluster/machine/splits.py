@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TENANTS_MAX
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -134,7 +134,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 
 RESOURCE_TYPE = ResourceType(
     name="split",
-    level=ISOLATION,
+    level=LEVEL_12,
     tables=(Splits,),
     commands=(SplitOff, EndSplit, DropMoved),
     audited={BeginSplit: "split", CancelSplit: "cancel split"},

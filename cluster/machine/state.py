@@ -8,11 +8,11 @@ from cluster.machine.command_results import Result, Submitted
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
-    BILLS,
-    CORRECTIONS,
-    HOLDS,
-    ISOLATION,
-    REPAIRS,
+    LEVEL_5,
+    LEVEL_7,
+    LEVEL_9,
+    LEVEL_11,
+    LEVEL_12,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import DeadJob
@@ -95,13 +95,13 @@ class State:
     @level.setter
     def level(self, level: int) -> None:
         self._level = level
-        self.tables.limits.fills_in = level >= CORRECTIONS
-        self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= HOLDS
-        self.tables.starts.makes_up = level >= BILLS
-        self.tables.workflows.has_shares = level >= ISOLATION
-        # Below ISOLATION, a few results depend on how a job is stored, so all replicas must store
+        self.tables.limits.fills_in = level >= LEVEL_7
+        self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= LEVEL_9
+        self.tables.starts.makes_up = level >= LEVEL_11
+        self.tables.workflows.has_shares = level >= LEVEL_12
+        # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store
         # jobs in the same way.
-        self.uses_fast_paths = self._wants_fast_paths or level < ISOLATION
+        self.uses_fast_paths = self._wants_fast_paths or level < LEVEL_12
 
     def switch_off_fast_paths(self) -> None:
         """Store and handle every job on its own from now on. Results and digests do not change.
@@ -112,9 +112,9 @@ class State:
 
     @property
     def has_holds(self) -> bool:
-        """Whether the feature level is at least HOLDS. For modules that cannot import
+        """Whether the feature level is at least LEVEL_9. For modules that cannot import
         `feature_level_support`."""
-        return self._level >= HOLDS
+        return self._level >= LEVEL_9
 
     @property
     def first_version(self) -> int:
@@ -128,7 +128,7 @@ class State:
     def forget_version(self, version: int) -> None:
         """Record the version of a deleted resource, so that a stale version cannot match its
         successor."""
-        if self.level >= REPAIRS:
+        if self.level >= LEVEL_5:
             self.version_gone = max(self.version_gone, version)
 
     def make_ready(self, job: Job, state_after: int, effects: Effects) -> None:

@@ -118,7 +118,7 @@ SKIPS_MAX = 1_000
 
 
 class BackfillRuns(Struct, array_like=True, gc=False):
-    """The options of a backfill from level ISOLATION on, and the outcomes of its runs. `starts`
+    """The options of a backfill from level 12 on, and the outcomes of its runs. `starts`
     maps the nominal times that have not started to the starts of their data intervals."""
 
     first_ms: int
@@ -270,7 +270,7 @@ class Tables:
         self.specs: dict[JobSpec, SpecRow] = {}
         self.queues = Ordered[str, QueueRow]()
         self.task_names: dict[str, TaskRow] = {}
-        # The queues without jobs, longest idle first. None below level REPAIRS.
+        # The queues without jobs, longest idle first. None below level 5.
         self.idle_queues: OrderedDict[str, None] | None = None
         self.schedules: SortedDict = SortedDict()  # schedule id -> ScheduleRow
         self.requests: dict[str, KeyRecord] = {}

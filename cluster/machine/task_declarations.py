@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import named
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
 from cluster.machine.base.sorted_dict import Ordered
 from cluster.schedule_timing_types import Count, Ms
@@ -86,7 +86,7 @@ def _audit_fields(row: Declaration) -> dict[str, int]:
 
 RESOURCE_TYPE = named_resource_type(
     "declaration",
-    ISOLATION,
+    LEVEL_12,
     Declarations,
     PutDeclaration,
     DeleteDeclaration,

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedSet
 
-from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.named_resources import (
     Delete,
     Name,
@@ -309,7 +309,7 @@ def _audit_fields(row: Template) -> dict[str, object]:
 
 RESOURCE_TYPE = ResourceType(
     name="template",
-    level=RELAYS,
+    level=LEVEL_10,
     tables=(Templates,),
     audited={
         StoreTemplate: "store",

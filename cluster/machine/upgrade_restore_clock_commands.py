@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.api_keys import EndGrace
-from cluster.machine.base.feature_levels import BASE_LEVEL, ISOLATION, REPAIRS, SHARING
+from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_5, LEVEL_6, LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
 from cluster.schedule_timing_types import Count, Id, Ms
 
@@ -66,9 +66,9 @@ RESOURCE_TYPE = ResourceType(
     name="cluster",
     level=BASE_LEVEL,
     later={
-        REPAIRS: (BeginLife, SetTimeBack),
-        SHARING: (EndGrace,),
-        ISOLATION: (BeginFencedLife, BeginGeneration),
+        LEVEL_5: (BeginLife, SetTimeBack),
+        LEVEL_6: (EndGrace,),
+        LEVEL_12: (BeginFencedLife, BeginGeneration),
     },
     commands=(BeginLife, BeginFencedLife, BeginGeneration),
     audited={RaiseLevel: "upgrade", SetTimeBack: "correct time", EndGrace: "end grace"},

@@ -91,7 +91,9 @@ def _unreadable(function: Callable[..., Any], parameters: Iterable[inspect.Param
             if each.name in hints and not is_context(each.name, hints)
         ]
         return [
-            kind for kind in kinds if not (payloads.is_common(kind) or has_pydantic_model(kind))
+            kind
+            for kind in kinds
+            if not (payloads.is_natively_decodable(kind) or has_pydantic_model(kind))
         ]
     return []
 

@@ -206,7 +206,7 @@ def _bind_fields(takes: Parameters, hints: Hints, owner: str) -> Bind:
     apart: dict[str, payloads.Decoder] = {}
     for parameter in takes:
         kind = hints.get(parameter.name, Any)
-        if not payloads.is_common(kind):
+        if not payloads.is_natively_decodable(kind):
             apart[parameter.name] = payloads.decoder_for(kind, owner)
             kind = msgspec.Raw
         if parameter.default is parameter.empty:

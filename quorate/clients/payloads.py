@@ -149,7 +149,7 @@ def decoder_for(annotation: Any, owner: str) -> Decoder:
 
 def decoder_of_many(annotation: Any, owner: str) -> Decoder | None:
     """Returns a decoder for `list[annotation]`, or None if values must be decoded one by one."""
-    if has_pydantic_model(annotation) or not is_common(annotation):
+    if has_pydantic_model(annotation) or not is_natively_decodable(annotation):
         return None
     return decoder_for(list[annotation], owner)
 
@@ -178,7 +178,7 @@ def is_readable(annotation: Any) -> bool:
     return False
 
 
-def is_common(annotation: Any) -> bool:
+def is_natively_decodable(annotation: Any) -> bool:
     """Returns whether msgspec can decode the type by itself, without this package's custom codecs.
     If so, it can also decode containers of the type."""
     with suppress(TypeError):
@@ -198,7 +198,7 @@ def takes_object(decode: Decoder) -> bool:
 def converter_for(annotation: Any) -> Callable[[Any], Any]:
     """Returns a function that converts parsed JSON to a value of `annotation`, or raises
     ValueError."""
-    if is_common(annotation):
+    if is_natively_decodable(annotation):
         return partial(msgspec.convert, type=annotation, str_keys=True, dec_hook=from_plain)
     decode = plain_decoder_for(annotation, "")
     return lambda value: decode(encode(value))

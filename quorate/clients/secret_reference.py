@@ -8,7 +8,7 @@ from typing import Self
 
 from ..errors import PayloadInvalid
 from ..wire.parsing import secret_references_in_requests as markers
-from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, NAME, without_explicit
+from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, NAME, as_text_references
 
 # Identifies the references that this process has made; see
 # `wire.parsing.secret_references_in_requests`. The variable lets the files that the command line
@@ -54,7 +54,7 @@ def resolved(request: bytes) -> bytes:
     """Converts this process's secret placeholders in a request to the form that is sent. Raises
     PayloadInvalid for a misplaced one."""
     if request.find(MARKER_BYTES) < 0:
-        return without_explicit(request)
+        return as_text_references(request)
     try:
         return markers.resolved(request, MARKER)
     except markers.Misplaced as error:

@@ -28,7 +28,7 @@ def synced(index: int) -> bytes:
     return record(0, 0, SYNCED.pack(index))
 
 
-class Reached:
+class LogStreamParser:
     """Parses a downloaded Raft log that arrives in arbitrary chunks, to tell the reader up to which
     index it has received complete entries."""
 

@@ -43,7 +43,7 @@ class MessageRequest(Request):
     expects_reply: bool = False
 
 
-def _cannot_start(request: Any) -> Broken | None:
+def _start_error(request: Any) -> Broken | None:
     """Validates the job that a message submits if no job has its key yet. Returns the JSON pointer
     and message of the first violation, or None."""
     job = request.job
@@ -75,7 +75,7 @@ class AddressedMessageRequest(MessageRequest):
         needs("unique_key", "task"),
         needs("queue", "task"),
         within("job"),
-        Rule(_cannot_start, _startable, about="job"),
+        Rule(_start_error, _startable, about="job"),
     )
 
     task: Label | None = None

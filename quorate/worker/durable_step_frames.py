@@ -57,7 +57,7 @@ class StepOutbox:
 
     def __init__(self, wake: asyncio.Event, mask: Mask = NO_MASK) -> None:
         self.mask = mask
-        self.is_taken = False  # whether the node takes steps
+        self.is_supported = False  # whether the node takes steps
         self.hold = JobLease()
         self._wake = wake
         self._ready: dict[StepStore, None] = {}  # stores with unsent moves
@@ -78,7 +78,7 @@ class StepOutbox:
     async def begin(self, key: Key) -> StepsAnswer | None:
         """Announces a durable function that has no saved steps to the leader, and returns its empty
         journal with the job's creation time. Returns None if HTTP must be used instead."""
-        if not self.is_taken:
+        if not self.is_supported:
             return None
         answer: asyncio.Future[StepsAnswer | None] = asyncio.get_running_loop().create_future()
         self._new.append((key, answer))
@@ -162,7 +162,7 @@ class StepOutbox:
 
     def close(self) -> None:
         """Resends everything unacknowledged by HTTP, because the link is lost."""
-        self.is_taken = False
+        self.is_supported = False
         self.hold.lost()
         begun, self._begun = [*self._begun.values(), self._new], {}
         self._new = []

@@ -410,7 +410,7 @@ class MeasureOutbox:
     only on the event loop."""
 
     def __init__(self, has_price: bool) -> None:
-        self.is_taken = False  # whether the node supports measurements
+        self.is_supported = False  # whether the node supports measurements
         self._has_price = has_price  # Then the time without a slot is reported, because it is free.
         self._known: dict[Key, tuple[int, int, int, int]] = {}
         self._unsent: dict[Key, None] = {}
@@ -440,7 +440,7 @@ class MeasureOutbox:
         return self._known.get(key)
 
     def frames(self) -> list[bytes]:
-        items = [(*key, *self._known[key]) for key in self._unsent] if self.is_taken else []
+        items = [(*key, *self._known[key]) for key in self._unsent] if self.is_supported else []
         self._unsent.clear()
         parts = (
             items[start : start + MEASUREMENTS_PER_FRAME]

@@ -160,7 +160,7 @@ class StepLink:
     def wake(self, store: StepStore) -> None:
         """Schedules the sending of an attempt's unsent moves, over the WebSocket if the node
         supports that, and otherwise by HTTP. The store must have no move in flight."""
-        if self.outbox.is_taken:
+        if self.outbox.is_supported:
             self.outbox.add(store)
         else:
             self.ask(store)

@@ -30,7 +30,7 @@ class ChunkOutbox:
     the event `wake` when chunks are due. Only the method `of` is thread-safe."""
 
     def __init__(self, wake: asyncio.Event) -> None:
-        self.is_taken = False  # whether the node takes pieces
+        self.is_supported = False  # whether the node takes pieces
         # whether an attempt may still send
         self.is_running: Callable[[Key], bool] = lambda key: False
         self._wake = wake
@@ -111,7 +111,7 @@ class ChunkOutbox:
             buffer = self._by_key.get(key)
             if buffer is None:
                 continue
-            if not self.is_taken:
+            if not self.is_supported:
                 buffer.drop()
                 continue
             buffer.number(mask)

@@ -196,10 +196,10 @@ class StreamLink:
         parts.reports.steps.hold.confirmed(asked_at, self._ttl_seconds)
         parts.reports.columns = frames.COLUMNS in answer.speaks
         parts.reports.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
-        parts.reports.measures.is_taken = frames.MEASURES in answer.speaks
+        parts.reports.measures.is_supported = frames.MEASURES in answer.speaks
         self._takes_usage = frames.USAGE in answer.speaks
-        parts.reports.stream_chunks.is_taken = frames.PIECES in answer.speaks
-        parts.reports.steps.is_taken = frames.STEPS in answer.speaks
+        parts.reports.stream_chunks.is_supported = frames.PIECES in answer.speaks
+        parts.reports.steps.is_supported = frames.STEPS in answer.speaks
         parts.reports.restart(answer.stale, parts.runner.free_slots)
         if frames.WHOLE_LOGS in answer.speaks:
             parts.runner.resend_reports()

@@ -13,7 +13,7 @@ from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, spre
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.sqlite_store import Store
 from cluster.insight.forecast import child_job_discovery as offspring
-from cluster.insight.forecast.child_job_discovery import live_runs, maker_of
+from cluster.insight.forecast.child_job_discovery import live_runs, parent_id_of
 from cluster.insight.forecast.child_job_wait_model import (
     IF_IT_WAITS,
     NEVER,
@@ -256,4 +256,4 @@ def test_who_sees_only_the_queue_of_the_run_is_told_its_end(nights: Nights) -> N
     [("17", 17), ("17/a\nsend", 17), ("red.q\x1f17-a\nsend", 17), ("17a", 0), ("a/17", 0), ("", 0)],
 )
 def test_a_key_that_begins_with_the_id_of_a_job_is_that_of_its_work(key: str, maker: int) -> None:
-    assert maker_of(key) == maker
+    assert parent_id_of(key) == maker

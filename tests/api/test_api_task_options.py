@@ -14,7 +14,7 @@ from acceptor_rig import Served, post
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.machine.feature_level_support import BILLS
+from cluster.machine.feature_level_support import LEVEL_11
 from cluster.machine.task_declarations import Declarations, declarations
 
 SIMPLE = {"queue": "mail", "priority": 2, "max_retries": 20, "timeout_seconds": 30.0}
@@ -397,6 +397,6 @@ async def test_bad_options_change_nothing(api: Api, options: Any, pointer: str) 
 
 
 async def test_declarations_need_the_feature_level(api: Api) -> None:
-    api.node.set_level(BILLS)
+    api.node.set_level(LEVEL_11)
     answer = await api("POST", "/v1/tasks", {"queues": BOTH, "tasks": {"t": SIMPLE}})
     assert answer.code == "feature_level"

@@ -309,7 +309,7 @@ async def test_the_old_primary_of_an_interrupted_switchover_does_not_fail_over(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        switchover_decisions.Placement, "successor", lambda self: None
+        switchover_decisions.RegionLayout, "successor", lambda self: None
     )  # No handover.
     primary, standby = await site.start("eu"), await site.start("us")
     await site.client.transport.json("POST", "/v1/cluster/switchover", {"to": "us"})

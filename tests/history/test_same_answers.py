@@ -16,7 +16,7 @@ from cluster.history import hourly_and_daily_totals as booking
 from cluster.history.background_writer import WriteBuffer
 from cluster.history.chunks import inverted_index as postings
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.hourly_and_daily_totals import Totals
+from cluster.history.hourly_and_daily_totals import TotalsAggregator
 from cluster.history.record_types import Query
 from cluster.history.sqlite_store import Store
 from cluster.machine.jobs.description_and_metadata import Notes, Search
@@ -123,7 +123,7 @@ def pages(store: Store, query: Query, limit: int) -> Iterator[FinishedJob]:
 
 def count(store: Store) -> None:
     """As the upkeep does after a while."""
-    for counted in Totals(store.db, store.chunk).steps():
+    for counted in TotalsAggregator(store.db, store.chunk).steps():
         if counted is not None:
             booking.write_totals(store.db, *counted)
     while found := postings.unposted(store.db):

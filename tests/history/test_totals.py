@@ -20,7 +20,7 @@ from cluster.history.hourly_and_daily_totals import (
     Key,
     RetryTotals,
     Total,
-    Totals,
+    TotalsAggregator,
 )
 from cluster.history.pruning_and_merging import HURRIED_REST, MERGE_REST, PRUNE_REST, Maintenance
 from cluster.history.record_types import Query
@@ -120,8 +120,8 @@ def test_sums_of_what_was_just_written_are_those_of_the_file(store: Store, seed:
         store.write(ended(rows), first, durable=False)
     assert 0 < len(store.fresh) < 10
 
-    found = [*Totals(store.db, store.chunk, store.fresh.take).steps()]
-    assert found == [*Totals(store.db, store.chunk).steps()] != []
+    found = [*TotalsAggregator(store.db, store.chunk, store.fresh.take).steps()]
+    assert found == [*TotalsAggregator(store.db, store.chunk).steps()] != []
     assert not len(store.fresh)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import HOLDS
+from cluster.machine.base.feature_levels import LEVEL_9
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
 from cluster.schedule_timing_types import Count, Ms
 
@@ -32,5 +32,5 @@ class Snippets(NamedRows[Snippet]):
 
 
 RESOURCE_TYPE = named_resource_type(
-    "snippet", HOLDS + 1, Snippets, PutSnippet, DeleteSnippet, sealed={PutSnippet: ("text",)}
+    "snippet", LEVEL_9 + 1, Snippets, PutSnippet, DeleteSnippet, sealed={PutSnippet: ("text",)}
 )

@@ -15,7 +15,7 @@ from cluster.machine.state import State
 
 def calling(state: State, m: Move) -> c.Command | None:
     """A running job calls one or two others, some of which have keys, locks, or an undo."""
-    if state.level < feature_level_support.RELAYS:
+    if state.level < feature_level_support.LEVEL_10:
         return c.RaiseLevel(feature_level_support.HIGHEST_LEVEL)
     running = [job for job in state.tables.jobs.values() if job.state == lifecycle.RUNNING]
     if not running:

@@ -6,7 +6,7 @@ from machine_values import Move, later, pick, spec_of
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
 from cluster.machine.durable.step_journal import (
     CLEAN_UP,
@@ -58,7 +58,7 @@ def function(state: State, m: Move) -> c.Command:
             moves.append(Await(*who, Wait(said + 1, b'"w"', later(state, m.d), events), asked))
         else:
             ends = row.waits[0].number if row.waits and m.d % 3 == 0 else 0
-            kind = CLEAN_UP if m.b == 5 and state.level >= ISOLATION else m.b % 4
+            kind = CLEAN_UP if m.b == 5 and state.level >= LEVEL_12 else m.b % 4
             moves.append(Save(*who, Record(b'"s"', kind, b"1" * (m.d % 5)), ends))
     return AdvanceFunctions(0, moves)
 

@@ -46,11 +46,11 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
 )
 from cluster.machine.audit import trail
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
-from cluster.machine.feature_level_support import CORRECTIONS
+from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.hooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
@@ -248,7 +248,7 @@ def _retry(state: State, m: Move) -> c.Command:
         changes = c.JobChanges(b"new", QUEUES[m.c % 2], 1 + m.d % 10, m.a % 3, TIMEOUTS_MS[m.b % 3])
     ids = [pick(list(state.tables.dead), m.a), pick(list(state.tables.jobs), m.b)][: 1 + m.b % 2]
     keeps, release = m.d % 3 if m.c % 4 == 0 else None, (None, "", "4f2c")[m.a % 3]
-    if m.b % 3 and state.level >= ISOLATION:
+    if m.b % 3 and state.level >= LEVEL_12:
         return RetryFunctions(ids, later(state, m.d), changes, keeps, release, failed_steps=m.b % 3)
     return c.RetryJobs(ids, later(state, m.d), changes, keeps, release)
 
@@ -275,7 +275,7 @@ def _drain(state: State, m: Move) -> c.Command:
 
 
 def _remove(state: State, m: Move) -> c.Command:
-    is_shared = state.level >= CORRECTIONS and m.b % 4 == 0
+    is_shared = state.level >= LEVEL_7 and m.b % 4 == 0
     return c.RemoveWorker(_worker(state, m.a), m.b % 2 == 0, "gone", is_shared)
 
 

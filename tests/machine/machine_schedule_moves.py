@@ -8,7 +8,7 @@ from machine_values import NUMBER_MAX, QUEUES, Move, later, pick, spec_of
 from msgspec.structs import astuple
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, DatedGroup, Needs, SubmitDated
 from cluster.machine.schedules.commands import (
@@ -61,13 +61,13 @@ def _put_plan(state: State, m: Move) -> c.Command:
             c.PutLinkedSchedule,
             (Callback(spec_of(m.a)), Callback(spec_of(m.c)), needs),
         )
-    if state.level >= ISOLATION and m.b % 4 == 1:
+    if state.level >= LEVEL_12 and m.b % 4 == 1:
         omissions = Omissions(("queue",) * (m.c % 2))
         if m.d % 3 == 0:
             return NoteOmissions(name, version, omissions)
         made = PutOpenSchedule
         links = (*(links or (None,) * 3), omissions, Omissions() if m.c > 6 else None)
-    if state.level >= ISOLATION and m.b % 4 > 1:
+    if state.level >= LEVEL_12 and m.b % 4 > 1:
         made, workflow = PutPipelineSchedule, _workflow(m) if m.d % 4 else None
         links = (*(links or (None,) * 3), Omissions(), None, workflow, 1 + m.c)
     return made(
@@ -136,14 +136,14 @@ def _fire_plan(state: State, m: Move) -> c.Command:
         row.id, row.next_fire_ms, next_ms, 0, next_ms and next_ms - m.a % 2, launches, late,
         _missed(state, m)[: m.a % 2], version, "" if next_ms else "end_at",
     )  # fmt: skip
-    if state.level < ISOLATION or m.b == 3:
+    if state.level < LEVEL_12 or m.b == 3:
         return command
     return FireDatedSchedule(*astuple(command), [max(each - 1, 0) for each in (*late, *launches)])
 
 
 def _trigger(state: State, m: Move) -> c.Command:
     changes = c.JobChanges(b"new", QUEUES[m.c % 2]) if m.d % 3 == 0 else c.JobChanges()
-    if state.level >= ISOLATION and m.c % 2:
+    if state.level >= LEVEL_12 and m.c % 2:
         return TriggerDatedSchedule(_schedule_id(state, m.a), changes, OVERLAPS[m.b % 6], 0, m.d)
     return c.TriggerSchedule(_schedule_id(state, m.a), changes, OVERLAPS[m.b % 6])
 
@@ -154,14 +154,14 @@ def _backfill(state: State, m: Move) -> c.Command:
     command = c.StartBackfill(
         _schedule_id(state, m.a), nominals, OVERLAPS[m.b % 6], (0, 0, 60, 6_000)[m.d % 4]
     )
-    if state.level < ISOLATION or m.a % 4 == 0:
+    if state.level < LEVEL_12 or m.a % 4 == 0:
         return command
     starts = [max(each - 1, 0) for each in nominals]
     return StartDatedBackfill(*astuple(command), starts, m.b % 4, m.c % 2 == 0, m.d % 3 == 0)
 
 
 def _stop_backfill(state: State, m: Move) -> c.Command:
-    kind = CancelBackfill if state.level >= ISOLATION and m.c % 2 else c.StopBackfill
+    kind = CancelBackfill if state.level >= LEVEL_12 and m.c % 2 else c.StopBackfill
     return kind(_schedule_id(state, m.a), 1 + m.b % 3)
 
 
@@ -206,7 +206,7 @@ def _complete_run(state: State, m: Move) -> c.Command:
 
 def _releases(state: State, m: Move) -> c.Command:
     """Also submits work as a job of a scheduled run does."""
-    if state.level >= ISOLATION and m.b % 3:
+    if state.level >= LEVEL_12 and m.b % 3:
         logical = LogicalTime(2 + m.c, 1, "UTC", "nightly")
         if m.b % 3 == 1:
             return SubmitDatedWorkflow("flow", _workflow(m).steps, logical=logical)

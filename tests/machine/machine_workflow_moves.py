@@ -7,7 +7,7 @@ from typing import Any
 from machine_values import Move, pick, spec_of
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.published_events import MakeRoomForEvent, PublishEvent, SendEvent
@@ -36,7 +36,7 @@ NOTES = b'{"description":"b"}'
 def workflow(state: State, m: Move) -> c.Command:
     """Three steps or four, wired at random; now and then one is cancelled or tried again."""
     known = list(state.tables.workflows.by_id)
-    if m.a > 6 and m.d % 3 == 0 and state.level >= ISOLATION:
+    if m.a > 6 and m.d % 3 == 0 and state.level >= LEVEL_12:
         step, ids = "abcdef"[m.c % 6], (pick(known, m.b), pick(known, m.a))
         if m.a % 2:
             return MarkStep(ids[0], step, m.b % 2 == 0, (b"", b"[1,2]")[m.d % 2], "ann")
@@ -70,7 +70,7 @@ def workflow(state: State, m: Move) -> c.Command:
 
 def send_event(state: State, m: Move) -> c.Command:
     name, payload, ttl_ms = ("paid", "other")[m.a % 2], b"%d" % m.b, (0, 900, 60_000)[m.c % 3]
-    if state.level < ISOLATION or m.d % 5 == 0:
+    if state.level < LEVEL_12 or m.d % 5 == 0:
         return SendEvent(name, payload, ttl_ms)
     if m.d % 5 == 1:
         return MakeRoomForEvent(name, len(payload))

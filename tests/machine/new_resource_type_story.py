@@ -16,7 +16,7 @@ from cluster.machine.access.tenants import DropTenant
 from cluster.machine.apply import apply
 from cluster.machine.audit.trail import Signed
 from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, HOLDS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 from cluster.machine.snippets import (  # type: ignore[import-not-found]
     DeleteSnippet,
     PutSnippet,
@@ -41,8 +41,8 @@ def names(state: State, prefix: str = "", after: str = "", limit: int = 9) -> li
 
 def main() -> None:
     state, mine = State(), PutSnippet(Snippet("red.a", "hi"))
-    assert HIGHEST_LEVEL > HOLDS
-    assert told(state, c.RaiseLevel(HOLDS), mine) == [DONE, Rejected.UNDECODABLE]
+    assert HIGHEST_LEVEL > LEVEL_9
+    assert told(state, c.RaiseLevel(LEVEL_9), mine) == [DONE, Rejected.UNDECODABLE]
     assert told(state, c.RaiseLevel(HIGHEST_LEVEL), mine) == [DONE, DONE]
 
     assert told(
@@ -95,7 +95,7 @@ def main() -> None:
     assert sealer.command(PutSnippet(Snippet("b", "hi"))) == PutSnippet(Snippet("b", "hi"))
 
     old = State()  # this release and one that does not know snippets are to say the same
-    told(old, c.RaiseLevel(HOLDS))
+    told(old, c.RaiseLevel(LEVEL_9))
     for _ in range(200):
         told(old)
     print(old.digest)

@@ -19,7 +19,7 @@ from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn
 from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION, SHARING
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_6, LEVEL_11, LEVEL_12
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate, SetLimit
 from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
@@ -41,7 +41,7 @@ def key(key_id: str, role: Role = "viewer", expires_ms: int = 0) -> Key:
     return Key(key_id, key_id.encode() * 16, role, expires_ms=expires_ms)
 
 
-def opened(level: int = SHARING) -> State:
+def opened(level: int = LEVEL_6) -> State:
     state = State()
     first = api_keys.OpenAccess(key("k1", "admin"), b"nodes")
     assert tell(state, c.RaiseLevel(level), first) == [DONE, DONE]
@@ -50,7 +50,7 @@ def opened(level: int = SHARING) -> State:
 
 def test_access_is_opened_once_and_by_a_key_that_lasts() -> None:
     state = State()
-    tell(state, c.RaiseLevel(SHARING))
+    tell(state, c.RaiseLevel(LEVEL_6))
     assert tell(state, api_keys.AddKey(key("k1"))) == [Rejected.UNKNOWN_KEY]
     passing = api_keys.OpenAccess(key("k1", "admin", expires_ms=99), b"nodes")
     assert tell(state, passing, api_keys.EndGrace()) == [Rejected.LAST_ADMIN, Rejected.UNKNOWN_KEY]
@@ -84,7 +84,7 @@ def test_a_rotated_key_keeps_its_rights_and_the_secret_before_for_a_while() -> N
 
 def test_the_grace_ends_at_once_and_is_not_begun_again() -> None:
     state = State()
-    tell(state, c.RaiseLevel(SHARING), api_keys.OpenAccess(key("k1", "admin"), b"nodes", 9_000))
+    tell(state, c.RaiseLevel(LEVEL_6), api_keys.OpenAccess(key("k1", "admin"), b"nodes", 9_000))
     assert tell(state, api_keys.EndGrace(), after_ms=50) == [DONE]
     opening = state.tables.access.opening
     assert opening is not None and opening.grace_until_ms == state.now_ms
@@ -101,9 +101,19 @@ def test_keys_that_expired_long_ago_make_room() -> None:
     assert state.tables.keys.find("k2") is None
 
 
+@pytest.mark.parametrize(("level", "kept"), [(LEVEL_11, 10), (LEVEL_12, api_keys.SESSIONS_MAX)])
+def test_a_further_session_ends_the_oldest_only_at_the_limit(level: int, kept: int) -> None:
+    """Earlier levels keep only ten sessions, and their logs must replay with the same result."""
+    state, ids = opened(level), [f"k{number}" for number in range(10, 40)]
+    for key_id in ids:
+        session = Key(key_id, key("k1").digest, "viewer", "ada", is_session=True)
+        assert tell(state, api_keys.AddKey(session)) == [DONE]
+    assert [each for each in ids if state.tables.keys.find(each)] == ids[-kept:]
+
+
 def test_when_time_is_set_back_the_grace_is_as_long_as_it_was() -> None:
     state = State()
-    tell(state, c.RaiseLevel(SHARING))
+    tell(state, c.RaiseLevel(LEVEL_6))
     right_ms = state.now_ms
     first = api_keys.OpenAccess(key("k1", "admin"), b"nodes", right_ms + 3_600_000 + 500)
     tell(state, first, after_ms=3_600_000)
@@ -167,7 +177,7 @@ def test_ended_workflows_go_with_their_tenant() -> None:
     assert list(flows) == [second, third], "the third is not over"
 
 
-@pytest.mark.parametrize(("level", "cleared"), [(ISOLATION - 1, Rejected.FULL), (ISOLATION, DONE)])
+@pytest.mark.parametrize(("level", "cleared"), [(LEVEL_12 - 1, Rejected.FULL), (LEVEL_12, DONE)])
 def test_clearing_quotas_needs_no_room(
     monkeypatch: pytest.MonkeyPatch, level: int, cleared: object
 ) -> None:

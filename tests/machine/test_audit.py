@@ -14,7 +14,7 @@ from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.audit import trail
 from cluster.machine.audit.trail import AuditShares, Entry, NoteAct, Signed, tenant_in
 from cluster.machine.command_results import DONE, PerJob, Rejected
-from cluster.machine.feature_level_support import BILLS, HOLDS, RELAYS, SHARING
+from cluster.machine.feature_level_support import LEVEL_6, LEVEL_9, LEVEL_10, LEVEL_11
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
@@ -32,7 +32,7 @@ def by_ann(command: Any) -> Signed:
 
 def raised() -> State:
     state = State()
-    tell(state, c.RaiseLevel(SHARING))
+    tell(state, c.RaiseLevel(LEVEL_6))
     return state
 
 
@@ -59,12 +59,12 @@ def test_an_entry_says_what_was_before_and_after() -> None:
         {"by_deadline": True}, {"sticky_by": "customer"}, {"probe_ms": 5},
     ],
 )  # fmt: skip
-@pytest.mark.parametrize("level", [RELAYS, BILLS])
+@pytest.mark.parametrize("level", [LEVEL_10, LEVEL_11])
 def test_an_entry_shows_all_that_a_limit_says(said: dict[str, Any], level: int) -> None:
     state = raised()
     tell(state, c.RaiseLevel(level), c.SetLimit("key", "customer", concurrency=5))
     tell(state, by_ann(c.SetLimit("key", "customer", **said)))
-    assert (newest(state).before != newest(state).after) == (level >= BILLS)
+    assert (newest(state).before != newest(state).after) == (level >= LEVEL_11)
 
 
 def test_a_schedule_is_named_by_the_id_that_it_got_and_keeps_its_payload() -> None:
@@ -103,7 +103,7 @@ def test_each_tenant_keeps_its_newest_entries_whatever_others_do(
     monkeypatch.setattr(trail, "ENTRIES_MAX", 3)
     monkeypatch.setattr(trail, "SHARES_MAX", 4)
     state = State()
-    tell(state, c.RaiseLevel(HOLDS))
+    tell(state, c.RaiseLevel(LEVEL_9))
     tell(state, *(NoteAct(by, "act", "") for by in ("ann (k1)", "bob (blue.k2)")))
     tell(state, *(NoteAct("red. (x) (red.k3)", "act", f"{n}") for n in range(9)))
     again = snapshot.load([dump(state)])

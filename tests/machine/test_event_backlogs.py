@@ -16,7 +16,7 @@ from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Close, Wait
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
-from cluster.machine.feature_level_support import BILLS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 from cluster.machine.published_events import PublishEvent, SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -27,7 +27,7 @@ DAY_MS = 86_400_000
 class Cluster:
     """Has the tenants red and blue, and one worker that runs every function."""
 
-    def __init__(self, level: int = ISOLATION) -> None:
+    def __init__(self, level: int = LEVEL_12) -> None:
         self.state, self.moves = State(), 0
         self.tell(
             c.RaiseLevel(level),
@@ -231,11 +231,11 @@ def test_a_repeated_event_takes_effect_once_also_after_a_restart(cluster: Cluste
 
 
 def test_events_from_before_the_upgrade_are_kept() -> None:
-    cluster = Cluster(BILLS)
+    cluster = Cluster(LEVEL_11)
     job = cluster.function()
     cluster.tell(*(SendEvent("mail", b"%d" % n, 5_000) for n in range(3)))
     assert cluster.ask(job, "mail") == 0
-    cluster.tell(c.RaiseLevel(ISOLATION))
+    cluster.tell(c.RaiseLevel(LEVEL_12))
     cluster.tell(after_ms=DAY_MS)
     cluster.restart()
     assert cluster.drain(job, "mail") == [1, 2]

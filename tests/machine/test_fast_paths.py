@@ -15,7 +15,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import AssignedIds
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.jobs.links.commands import AssignNext
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -91,7 +91,7 @@ def test_jobs_that_return_into_a_gap_of_their_block_get_rows() -> None:
 
 def test_below_the_isolation_level_every_replica_uses_blocks() -> None:
     """There, a step of a waiting job is refused with a code that depends on the job's form."""
-    pair = Pair(ISOLATION - 1)
+    pair = Pair(LEVEL_12 - 1)
     pair.tell(submit(10))
     pair.tell(AdvanceFunctions(1, [Save(1, 1, 1, Record(b'"s"', COMPLETED, b"1"))]))
     assert pair.plain.tables.jobs.blocks

@@ -27,7 +27,7 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import BILLS, HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_11
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryFunctions
@@ -300,7 +300,7 @@ def test_a_call_whose_result_nobody_takes_is_undone_alone(booking: Cluster, how:
 
 
 def test_below_level_12_a_running_call_is_cancelled_at_once() -> None:
-    cluster = Cluster(BILLS)
+    cluster = Cluster(LEVEL_11)
     cluster.call("car")
     cluster.start(2)
     assert [each.job.id for each in cluster.fail(1).jobs_finished] == [1, 2]
@@ -407,7 +407,7 @@ def test_every_on_conflict_mode_treats_a_waiting_function_as_running(
     )
 
 
-@pytest.mark.parametrize("level", [BILLS, HIGHEST_LEVEL])
+@pytest.mark.parametrize("level", [LEVEL_11, HIGHEST_LEVEL])
 def test_the_payload_of_a_function_that_has_begun_stays(level: int) -> None:
     cluster = Cluster(level)
     cluster.save(("charge", COMPLETED, 0))
@@ -415,5 +415,5 @@ def test_the_payload_of_a_function_that_has_begun_stays(level: int) -> None:
     version = version_of(cluster.state, cluster.state.tables.jobs[1])
     cluster.tell(RemakeJobs([Remade(1, version, 0, b"2")], [CALLER]))
     result, _ = cluster.tell(c.ChangeJob(1, c.JobChanges(b"3")))
-    assert (result == Rejected.NOT_READY) == (level > BILLS)
-    assert cluster.state.tables.jobs[1].payload == (b"1" if level > BILLS else b"3")
+    assert (result == Rejected.NOT_READY) == (level > LEVEL_11)
+    assert cluster.state.tables.jobs[1].payload == (b"1" if level > LEVEL_11 else b"3")

@@ -7,7 +7,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, HOLDS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
@@ -85,7 +85,7 @@ def test_the_next_one_begins_when_the_attempt_has_ended(held: str, end: str) -> 
 
 
 def test_below_its_level_everything_is_given_back_at_once() -> None:
-    state = tell(begun(HOLDS - 1), LOCKED)
+    state = tell(begun(LEVEL_9 - 1), LOCKED)
     state = tell(state, c.AssignJobs(1, [1]), LOCKED, c.CancelJobs([1]))
     assert not state.tables.stopping
     assert status(state, max(state.tables.jobs)) == lifecycle.READY

@@ -15,7 +15,7 @@ from cluster.history.job_rows_to_records import finished_of, record_of
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
-from cluster.machine.feature_level_support import REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
 from cluster.machine.state import State
 from cluster.schedule_timing_types import Plan, Trigger
@@ -60,7 +60,7 @@ def test_every_field_survives_a_death_a_trigger_and_a_snapshot() -> None:
     state = State()
     plan = Plan((Trigger("0 3 * * *"),))
     put = c.PutSchedule("s", SPEC, b"", "", 0, 99_999, plan=plan, next_nominal_ms=99_999)
-    tell(state, c.RaiseLevel(REPAIRS), c.RegisterWorker(WORKER), put)
+    tell(state, c.RaiseLevel(LEVEL_5), c.RegisterWorker(WORKER), put)
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"{}"])]), c.TriggerSchedule("s"))
     tell(state, c.AssignJobs(1, [1]), c.FailJobs(1, [c.JobFailure(1, 1, "E", "m", 0)]))
     state = snapshot.load([dump(state)])
@@ -80,7 +80,7 @@ def test_a_change_leaves_all_other_fields_alone() -> None:
 def test_every_field_survives_the_history_and_a_restore() -> None:
     """A finished job is cloned from the history; a restored cluster goes on with all jobs."""
     state = State()
-    tell(state, c.RaiseLevel(REPAIRS), c.RegisterWorker(WORKER))
+    tell(state, c.RaiseLevel(LEVEL_5), c.RegisterWorker(WORKER))
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"{}", b"{}"])]), c.AssignJobs(1, [1]))
     batch = c.Batch(1, state.now_ms + 1, [c.CompleteJobs(1, [1], [1])])
     _, effects = apply(state, batch)

@@ -19,7 +19,7 @@ from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     COMMAND_LEVELS,
     HIGHEST_LEVEL,
-    MANY,
+    LEVEL_4,
     Support,
 )
 from cluster.machine.limits.table import Subject
@@ -53,7 +53,7 @@ def test_no_command_joins_a_level_that_releases_know() -> None:
     assert {
         kind.__name__: at
         for kind, at in COMMAND_LEVELS.items()
-        if at <= feature_level_support.HOLDS
+        if at <= feature_level_support.LEVEL_9
     } == known
 
 
@@ -68,9 +68,9 @@ def test_every_field_has_a_level() -> None:
 
 
 def test_every_command_of_the_first_release_is_known_at_its_level() -> None:
-    assert {command.__name__ for command, level in COMMAND_LEVELS.items() if level <= MANY} == set(
-        json.loads((Path(__file__).parent / "golden" / "commands-4.json").read_text())
-    )
+    assert {
+        command.__name__ for command, level in COMMAND_LEVELS.items() if level <= LEVEL_4
+    } == set(json.loads((Path(__file__).parent / "golden" / "commands-4.json").read_text()))
 
 
 def test_the_level_never_goes_back() -> None:

@@ -15,7 +15,7 @@ from machine_values import NUMBER_MAX, Move
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.feature_level_support import CORRECTIONS, HIGHEST_LEVEL
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, Rate, Subject, rate_of
 from cluster.machine.state import State
@@ -262,13 +262,13 @@ def test_no_period_of_a_raised_rate_sees_more_than_it_allows(seed: int) -> None:
 
 def test_numbers_that_corrected_costs_left_wrong_end_with_their_level() -> None:
     story = Story()
-    story.tell(c.RaiseLevel(CORRECTIONS - 1))
+    story.tell(c.RaiseLevel(LEVEL_7 - 1))
     for line in (
         "worker slots=9", "limit key api concurrency=1", "submit_for api=x", "assign w1 1",
         "used 1#1 api=7", "submit_for api=x,x", "complete 1#1",
     ):  # fmt: skip
         verb, *rest = line.split()
         VERBS[verb](story, Args.parse(rest))
-    story.tell(c.RaiseLevel(CORRECTIONS))
+    story.tell(c.RaiseLevel(LEVEL_7))
     story.check()
     assert VERBS["assign"](story, Args.parse(["w1", "2", "3"])).startswith("refused 3")

@@ -31,7 +31,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.feature_level_support import BILLS, ISOLATION, MANY, RELAYS, REPAIRS
+from cluster.machine.feature_level_support import LEVEL_4, LEVEL_5, LEVEL_10, LEVEL_11, LEVEL_12
 from cluster.machine.ids_after_restore import CLOCK_MAX_MS, PLACES, opening
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
@@ -137,7 +137,7 @@ def test_a_version_from_before_overwrites_nothing() -> None:
 
 def test_a_job_that_lost_its_worker_before_is_not_blamed_for_the_end_of_its_cluster() -> None:
     state = snapshot.load([backup()])
-    tell(state, c.RaiseLevel(REPAIRS), c.AssignJobs(1, [3]), c.RemoveWorker(1, True, "silent"))
+    tell(state, c.RaiseLevel(LEVEL_5), c.AssignJobs(1, [3]), c.RemoveWorker(1, True, "silent"))
     assigned(state, 3)
     assert detach(state) == (1, [])
     assert state.tables.jobs[3].failures == 2
@@ -145,7 +145,7 @@ def test_a_job_that_lost_its_worker_before_is_not_blamed_for_the_end_of_its_clus
 
 def test_functions_wait_and_end_whatever_numbers_a_life_has() -> None:
     state = restored(f"{PLACES - 1:x}", CLOCK_MAX_MS - 1)
-    tell(state, c.RaiseLevel(RELAYS), c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
+    tell(state, c.RaiseLevel(LEVEL_10), c.SubmitJobs([c.JobGroup(SPEC, [b"new"])]))
     new = state.next_job_id - 1
     called = LinkedGroup(SPEC, [b"1"])
     for job_id, attempt in assigned(state, 3, new).items():
@@ -175,12 +175,12 @@ def test_a_life_begins_once() -> None:
 
 
 @pytest.mark.parametrize(
-    ("level_max", "level"), [(0, ISOLATION), (MANY, 2), (REPAIRS + 1, REPAIRS)]
+    ("level_max", "level"), [(0, LEVEL_12), (LEVEL_4, 2), (LEVEL_5 + 1, LEVEL_5)]
 )
 def test_a_bound_of_the_level_holds_in_a_restored_cluster(level_max: int, level: int) -> None:
     state = snapshot.load([backup()])
     detach(state, level_max=level_max)
-    assert (state.level, state.awaits_incarnation) == (level, level >= REPAIRS)
+    assert (state.level, state.awaits_incarnation) == (level, level >= LEVEL_5)
 
 
 def test_a_cluster_that_was_never_restored_counts_from_one() -> None:
@@ -193,7 +193,7 @@ def test_a_cluster_that_was_never_restored_counts_from_one() -> None:
 
 def test_a_version_of_a_deleted_schedule_changes_none_that_follows_it() -> None:
     state = State()
-    tell(state, c.RaiseLevel(REPAIRS), put(b"mine"), put(b"mine, changed"), c.DeleteSchedule("s"))
+    tell(state, c.RaiseLevel(LEVEL_5), put(b"mine"), put(b"mine, changed"), c.DeleteSchedule("s"))
     (made,) = tell(state, put(b"somebody else's"))
     assert made == Versioned("s", 3)
     assert tell(state, put(b"mine", 1), put(b"mine", 2)) == [Rejected.STALE_VERSION] * 2
@@ -219,8 +219,8 @@ def are_larger(later: tuple[int, int], earlier: tuple[int, int]) -> bool:
 @pytest.mark.parametrize("seed", range(3))
 def test_tokens_grow_through_any_sequence_of_restores(seed: int) -> None:
     rng, clock_ms = random.Random(seed), NOW_MS
-    legacy = restored(rng.randbytes(8).hex(), clock_ms, level_max=BILLS)
-    tell(legacy, c.RaiseLevel(BILLS))
+    legacy = restored(rng.randbytes(8).hex(), clock_ms, level_max=LEVEL_11)
+    tell(legacy, c.RaiseLevel(LEVEL_11))
     backups, last = [backup(), dump(legacy)], tokens(legacy)
     for _ in range(12):
         clock_ms += rng.choice((5_000, MINUTE_MS, YEAR_MS))

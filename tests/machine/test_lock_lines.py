@@ -10,7 +10,7 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.commands import Command
-from cluster.machine.feature_level_support import CORRECTIONS, LINES
+from cluster.machine.feature_level_support import LEVEL_7, LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.links.commands import LinkedGroup
@@ -29,7 +29,7 @@ def tell(state: State, *commands: Command) -> None:
     invariants.check(state)
 
 
-def with_lock(*, size: int, level: int = LINES) -> State:
+def with_lock(*, size: int, level: int = LEVEL_8) -> State:
     state = State()
     tell(state, c.RaiseLevel(level), SizeLock("licence", size))
     return state
@@ -116,10 +116,10 @@ def test_whoever_can_start_starts(seed: int) -> None:
 
 
 def test_who_waited_before_the_level_was_raised_is_sorted_anew() -> None:
-    state = with_lock(size=1, level=CORRECTIONS)
+    state = with_lock(size=1, level=LEVEL_7)
     submit(state, MARS, None, ANN, MARS, None)
     first = min(state.tables.lock_queues.by_job)
     assert ready(state) == [first]
-    tell(state, c.RaiseLevel(LINES))
+    tell(state, c.RaiseLevel(LEVEL_8))
     assert ready(state) == [first, first + 1, first + 2]
     assert dump(snapshot.load([dump(state)])) == dump(state)

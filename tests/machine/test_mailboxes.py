@@ -8,7 +8,7 @@ from machine_undo import begun, tell
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import ENDED_KEPT_MS
 from cluster.machine.shared_value_types import JobSpec
@@ -20,7 +20,7 @@ SEND = SendMessage(2, "default", "topic", b"1")
 
 def test_an_older_level_takes_no_message() -> None:
     state = State()
-    assert tell(state, c.RaiseLevel(ISOLATION - 1), SUBMIT, SEND)[-1] == Rejected.UNDECODABLE
+    assert tell(state, c.RaiseLevel(LEVEL_12 - 1), SUBMIT, SEND)[-1] == Rejected.UNDECODABLE
 
 
 @pytest.mark.parametrize("fails", [False, True])

@@ -13,7 +13,7 @@ from pathlib import Path
 from machine_replicas import book
 
 from cluster.machine import commands as c
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.state import State
 
 HERE = Path(__file__).parent
@@ -38,7 +38,7 @@ def test_one_module_and_one_line_make_a_resource_type(tmp_path: Path) -> None:
     )  # fmt: skip
     assert ended.returncode == 0, ended.stderr
     state = State()
-    book(state, c.encode_batch(c.Batch(1, 1, [c.RaiseLevel(HOLDS)])))
+    book(state, c.encode_batch(c.Batch(1, 1, [c.RaiseLevel(LEVEL_9)])))
     for now_ms in range(2, 202):
         book(state, c.encode_batch(c.Batch(1, now_ms, [])))
     assert int(ended.stdout) == state.digest

@@ -25,7 +25,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -47,7 +47,7 @@ def state() -> State:
     state = State()
     tell(
         state,
-        c.RaiseLevel(RELAYS),
+        c.RaiseLevel(LEVEL_10),
         c.RegisterWorker(WorkerSpec("w", 4, ("default", "slow"), ("work",))),
         c.SubmitJobs([c.JobGroup(JobSpec("work", max_retries=0), [b"1", b"2"])]),
         c.SubmitJobs([c.JobGroup(JobSpec("work", "slow"), [b"3"])]),

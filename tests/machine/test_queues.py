@@ -10,7 +10,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, queue_and_task_controls, snapshot
 from cluster.machine.access.tenant_task_names import named
 from cluster.machine.command_results import DONE, NONE_REFUSED, AssignedIds, Rejected, Settled
-from cluster.machine.feature_level_support import HOLDS, REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_9
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -27,7 +27,7 @@ def tell(state: State, *commands: Any) -> list[Any]:
 
 def raised() -> State:
     state = State()
-    tell(state, c.RaiseLevel(REPAIRS), c.RegisterWorker(WORKER))
+    tell(state, c.RaiseLevel(LEVEL_5), c.RegisterWorker(WORKER))
     return state
 
 
@@ -89,7 +89,7 @@ def test_names_are_bounded(monkeypatch: Any) -> None:
 
 def test_what_is_said_of_a_tenants_task_holds_for_its_jobs_alone() -> None:
     state = raised()
-    tell(state, c.RaiseLevel(HOLDS), c.SetControl("task", named("red", "mail"), True))
+    tell(state, c.RaiseLevel(LEVEL_9), c.SetControl("task", named("red", "mail"), True))
     tell(state, *(submit(queue, "mail", 2) for queue in ("red.a", "blue.a", "redder", "q")))
     assert tell(state, c.AssignJobs(1, [*range(1, 9)])) == [Settled([1, 2])]
     again = snapshot.load([dump(state)])

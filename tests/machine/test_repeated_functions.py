@@ -24,7 +24,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.published_events import SendEvent
@@ -39,7 +39,7 @@ class Cluster:
         self.state = State()
         self.said = 0
         self.tell(
-            c.RaiseLevel(RELAYS),
+            c.RaiseLevel(LEVEL_10),
             c.RegisterWorker(WorkerSpec("w", 4, ("default",), ("work",))),
             c.SubmitJobs([c.JobGroup(JobSpec("work", max_retries=0), [b"1"])]),
             c.AssignJobs(1, [1]),

@@ -9,7 +9,7 @@ from machine_replicas import dump
 from cluster.machine import apply, invariants, snapshot, views
 from cluster.machine import commands as c
 from cluster.machine.effects import Finished
-from cluster.machine.feature_level_support import BILLS, HIGHEST_LEVEL, HOLDS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9, LEVEL_11
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -75,7 +75,7 @@ def test_a_dead_letter_pays_for_its_second_life_alone() -> None:
     assert not second.spent.wasted
 
 
-@pytest.mark.parametrize("level", [BILLS - 1, BILLS])
+@pytest.mark.parametrize("level", [LEVEL_11 - 1, LEVEL_11])
 @pytest.mark.parametrize("deed", [c.RetryJobs, c.PurgeDead])
 def test_a_dead_letter_that_comes_back_by_an_undo_has_cost_what_it_had(
     deed: type[c.RetryJobs | c.PurgeDead], level: int
@@ -86,11 +86,11 @@ def test_a_dead_letter_that_comes_back_by_an_undo_has_cost_what_it_had(
     state, _ = tell(state, 2 + HOUR_MS, deed([1], undo_id=undo_id))
     assert not state.tables.spending
     (page,) = state.tables.undo_log.open_pages(undo_id)
-    assert len(msgspec.msgpack.decode(page.data)) == (10 if level >= BILLS else 9)
+    assert len(msgspec.msgpack.decode(page.data)) == (10 if level >= LEVEL_11 else 9)
     state, _ = tell(state, 3 + HOUR_MS, Undo(undo_id, 0))
     view = views.job(state, 1)
     assert view is not None and 1 in state.tables.dead
-    assert view.spent == (first.spent if level >= BILLS else None)
+    assert view.spent == (first.spent if level >= LEVEL_11 else None)
 
 
 def test_what_attempts_used_is_told_with_the_end_of_their_job() -> None:
@@ -163,7 +163,7 @@ def test_without_a_price_nothing_is_kept(labels: dict[str, str]) -> None:
 
 
 def test_a_level_that_does_not_know_the_table_keeps_none() -> None:
-    state, _ = tell(begun(PRICED, HOLDS), 2, ENDS["failed"][0])
+    state, _ = tell(begun(PRICED, LEVEL_9), 2, ENDS["failed"][0])
     assert not state.tables.spending
 
 

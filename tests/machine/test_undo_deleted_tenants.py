@@ -9,7 +9,7 @@ from machine_undo import begun, opened, tell, undo_all
 from cluster.machine import commands as c
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import BILLS
+from cluster.machine.feature_level_support import LEVEL_11
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -101,7 +101,7 @@ def test_a_schedule_stays_deleted(names: list[str]) -> None:
 
 def test_logs_of_earlier_releases_replay_as_before() -> None:
     state = State()
-    tell(state, c.RaiseLevel(BILLS))
+    tell(state, c.RaiseLevel(LEVEL_11))
     (job_id,), undo_id = submit(state, GREEN, 1), opened(state)
     tell(state, c.CancelJobs([job_id], "", undo_id), DropTenant("green"))
     assert undo_all(state, undo_id) == {job_id: 0}

@@ -15,7 +15,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import CORRECTIONS
+from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.published_events import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -122,7 +122,7 @@ def test_a_long_chain_is_not_looked_through_at_each_step(monkeypatch: pytest.Mon
 def test_what_waits_again_is_looked_at_when_the_level_is_raised() -> None:
     """Two may start `last`: one that completed, and one that failed and lives again."""
     state = State()
-    tell(state, c.RaiseLevel(CORRECTIONS - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
+    tell(state, c.RaiseLevel(LEVEL_7 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     one = [StepPlan(name, JobSpec(name, max_retries=0), (b"1",)) for name in ("a", "b", "c")]
     last = StepPlan("last", JobSpec("last"), (b"1",), (), (Edge(0), Edge(1, "ended")), 1)
     tell(state, SubmitWorkflow("flow", (*one, last)))
@@ -130,7 +130,7 @@ def test_what_waits_again_is_looked_at_when_the_level_is_raised() -> None:
     tell(state, c.AssignJobs(1, [5]), c.CompleteJobs(1, [2, 5], [1, 1]), c.RetryJobs([3]))
     (flow,) = state.tables.workflows.by_id.values()
     flow.unjudged = False  # as a member has it that was restored by an older release
-    tell(state, c.RaiseLevel(CORRECTIONS), c.CompleteJobs(1, [4], [1]))
+    tell(state, c.RaiseLevel(LEVEL_7), c.CompleteJobs(1, [4], [1]))
     assert [step.state for step in flow.steps] == [
         lifecycle.COMPLETED, lifecycle.RUNNING, lifecycle.COMPLETED, lifecycle.RUNNING,
     ]  # fmt: skip

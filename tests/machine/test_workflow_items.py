@@ -11,7 +11,7 @@ from test_workflows import raised, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.feature_level_support import CORRECTIONS
+from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -89,8 +89,8 @@ def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
         "each", JobSpec("each"), texts, inputs, (Edge(0),), each=None if own else 0, items=own,
         max_parallel=rng.choice((0, 1, 3, 20)),
     )  # fmt: skip
-    found = payloads(CORRECTIONS, plan, output, rng.randint(0, 40))
-    assert found == payloads(CORRECTIONS - 1, plan, output, 0)
+    found = payloads(LEVEL_7, plan, output, rng.randint(0, 40))
+    assert found == payloads(LEVEL_7 - 1, plan, output, 0)
     assert len(found) == len(values)
     if inputs == (ITEM,) and texts == (b"", b""):
         assert list(map(msgspec.json.decode, found)) == values
@@ -99,8 +99,8 @@ def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
 @pytest.mark.parametrize(
     ("level", "reason"),
     [
-        (CORRECTIONS - 1, "the output of step find is no list to go through"),
-        (CORRECTIONS, "nobody can go through what step find returned: its output is so large"),
+        (LEVEL_7 - 1, "the output of step find is no list to go through"),
+        (LEVEL_7, "nobody can go through what step find returned: its output is so large"),
     ],
 )
 def test_a_large_output_that_the_cluster_does_not_have_is_no_list(level: int, reason: str) -> None:
@@ -192,14 +192,14 @@ def test_items_outlive_the_output_that_they_come_from() -> None:
 
 def test_a_step_that_began_below_the_level_goes_on_above_it() -> None:
     state = State()
-    tell(state, c.RaiseLevel(CORRECTIONS - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
+    tell(state, c.RaiseLevel(LEVEL_7 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     each = StepPlan(
         "each", JobSpec("each"), (b"", b""), (ITEM,), items=b"[1, 2, 3]", max_parallel=1
     )
     tell(state, SubmitWorkflow("flow", (each,)))
     (flow,) = state.tables.workflows.by_id.values()
     assert (flow.steps[0].items, flow.steps[0].unread) == ([b"3", b"2"], 0)
-    tell(state, c.RaiseLevel(CORRECTIONS))
+    tell(state, c.RaiseLevel(LEVEL_7))
     state = snapshot.load([dump(state)])
     while ids := ready(state):
         complete(state, ids)

@@ -1,4 +1,4 @@
-"""Workflows that a cluster had before it reached level HOLDS, on members that were restored in
+"""Workflows that a cluster had before it reached level 9, on members that were restored in
 between and on others."""
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from test_workflows import tell
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import Submitted
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -31,7 +31,7 @@ def pass_time(state: State, ms: int) -> None:
 
 def test_they_go_on_by_the_new_rules_on_all_members() -> None:
     state = State()
-    tell(state, c.RaiseLevel(HOLDS - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
+    tell(state, c.RaiseLevel(LEVEL_9 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     tell(state, SubmitWorkflow("ended", (step("a"),), "order-7"))
     tell(state, c.AssignJobs(1, [2]), c.CompleteJobs(1, [2], [1]))
     tell(state, SubmitWorkflow("live", (step("a"),), "order-8"))
@@ -44,7 +44,7 @@ def test_they_go_on_by_the_new_rules_on_all_members() -> None:
 
     members = [state, snapshot.load([dump(state)])]
     for member in members:
-        tell(member, c.RaiseLevel(HOLDS))
+        tell(member, c.RaiseLevel(LEVEL_9))
         for key, holder in (("order-7", 1), ("order-8", 3)):
             results, _ = book(
                 member,
@@ -67,12 +67,12 @@ def test_they_go_on_by_the_new_rules_on_all_members() -> None:
 
 def test_their_keys_have_one_order_on_all_members() -> None:
     state = State()
-    tell(state, c.RaiseLevel(HOLDS - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
+    tell(state, c.RaiseLevel(LEVEL_9 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     tell(state, SubmitWorkflow("live", (step("a"),), "order-7"))
     tell(state, SubmitWorkflow("ended", (step("a"),), "order-8"))
     tell(state, c.AssignJobs(1, [4]), c.CompleteJobs(1, [4], [1]))
     members = [state, snapshot.load([dump(state)])]
     for member in members:
-        tell(member, c.RaiseLevel(HOLDS))
+        tell(member, c.RaiseLevel(LEVEL_9))
     one, other = members
     assert dump(one) == dump(other)

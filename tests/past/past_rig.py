@@ -18,7 +18,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     encode_batch,
 )
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from tests.backup.backup_rig import write_backup
@@ -45,7 +45,7 @@ def keep(folder: Path, told: Sequence[tuple[int, object]], backups: Sequence[int
     at these positions; returns the last state."""
     folder.mkdir(exist_ok=True)
     state, log = State(), KeptLog(folder)
-    state.level = RELAYS
+    state.level = LEVEL_10
     worker = RegisterWorker(WorkerSpec("w", 4, ("mail",), ("send",)))
     apply(state, Batch(1, START_MS, [worker]))
     for position, (second, command) in enumerate(told):

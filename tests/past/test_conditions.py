@@ -8,7 +8,7 @@ from past_rig import START_MS, submitted
 from cluster.insight.replay.condition_language import ConditionError, parse_condition
 from cluster.machine.apply import apply
 from cluster.machine.commands import AssignJobs, Batch, FailJobs, JobFailure, RegisterWorker
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.queue_and_task_controls import EVERY, SetControl
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
@@ -16,7 +16,7 @@ from cluster.machine.state import State
 
 def state_with(*commands: object, seconds: int = 0) -> State:
     state = State()
-    state.level = RELAYS
+    state.level = LEVEL_10
     apply(state, Batch(1, START_MS, list(commands)))
     apply(state, Batch(1, START_MS + 1_000 * seconds, []))
     return state

@@ -31,7 +31,7 @@ from cluster.policy.dispatch.spot_worker_preference import (
 def test_only_short_jobs_that_may_wait_take_preemptible_workers(
     stake: PreemptionCost, expected: bool | None
 ) -> None:
-    assert prefers_preemptible(stake.height) is expected
+    assert prefers_preemptible(stake.cost_s) is expected
 
 
 def test_a_job_lets_others_ahead_for_a_small_part_of_its_run_time() -> None:

@@ -33,7 +33,7 @@ from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout,
 from cluster.consensus.network.message_format import Message
 from cluster.machine.command_results import Locked
 from cluster.machine.commands import RaiseLevel
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.locks import AcquireLock
 
 REGIONS = {"eu": ("n1:1", "n2:1", "n3:1"), "us": ("n4:1", "n5:1", "n6:1")}
@@ -257,8 +257,8 @@ class RegionWorld(World):
         if (leader := self._serving()) is None:
             return
         consensus = leader.consensus
-        if leader.raft.feature_level < ISOLATION:
-            raising = [_raw(RaiseLevel(ISOLATION))]
+        if leader.raft.feature_level < LEVEL_12:
+            raising = [_raw(RaiseLevel(LEVEL_12))]
             leader.context.run(leader.raft.propose_raw, raising, lambda outcome, result: None)
         for node_id, machine in self.machines.items():
             is_member = consensus.members().find(node_id) is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cluster.machine.alerts.table import Alert, Incident, Move
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
 REMINDER_MS = 86_400_000
@@ -46,13 +46,13 @@ WATCHES: dict[str, Watch] = {
     "failure_rate": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000,
     ),
     "slowdown": Watch(("task",), 1.1, 1_000_000, window_ms=600_000, is_subject_optional=False,
-        level=ISOLATION, needs_baseline=True,
+        level=LEVEL_12, needs_baseline=True,
     ),
     "failure_spike": Watch(("task", "queue"), 1.1, 1_000, window_ms=600_000,
-        level=ISOLATION, needs_baseline=True,
+        level=LEVEL_12, needs_baseline=True,
     ),
     "workers_lost": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000, each=False,
-        level=ISOLATION,
+        level=LEVEL_12,
     ),
     "waiting": Watch(("queue",), 1),
     "oldest": Watch(("queue",), 1),

@@ -33,7 +33,7 @@ from cluster.machine import views
 from cluster.machine.alerts.table import Alert, Incident, NoteSuccess, escalations, responses
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.projections.outcome_counts_for_alerts import Outcomes
@@ -228,7 +228,7 @@ class AlertWatch(Actor):
         state = self._raft.state
         table = state.tables.incidents.open
         guaranteed = 0
-        if state.level >= ISOLATION:
+        if state.level >= LEVEL_12:
             used = state.tables.incidents.usage.of_tenant(state, prefix_owner(alert.name))
             guaranteed = max(OF_TENANT_MAX - used, 0)
         beginning = alert.subject.removesuffix(EACH)

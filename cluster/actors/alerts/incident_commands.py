@@ -22,7 +22,7 @@ from cluster.machine.alerts.table import (
     Move,
     MoveIncident,
 )
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec, RetrySpec
 from cluster.machine.state import State
@@ -177,7 +177,7 @@ def _move(
         about = {"alert": alert.name, "subject": turn.subject, "event": turn.to, "text": turn.text}
         messages = JobGroup(MESSAGE, [_encode({"channel": name, **about}) for name in names])
     moved, text = 0 if incident is None else incident.moves, turn.text[:TEXT_CHARACTERS_MAX]
-    if state.level < HOLDS or turn.to == "pending":
+    if state.level < LEVEL_9 or turn.to == "pending":
         return MoveIncident(alert.name, turn.subject, turn.to, moved, text, messages)
     key = key if turn.to == "firing" else ""
     return MoveIncident(alert.name, turn.subject, turn.to, moved, text, messages, key, notified)

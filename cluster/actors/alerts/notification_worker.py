@@ -33,7 +33,7 @@ from cluster.machine.alerts.channels import Channel, NoteDelivery
 from cluster.machine.alerts.table import Alert, responses
 from cluster.machine.durable.questions import questions
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.queue_and_task_controls import MESSAGES
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.raft_state import RaftState
@@ -227,7 +227,7 @@ class Notifier(Actor):
         return delivery_result
 
     async def _note(self, channel: Channel, error: str) -> None:
-        if self._raft.feature_level >= HOLDS:
+        if self._raft.feature_level >= LEVEL_9:
             await self._proposer.propose(delivery_note(channel, error))
 
     @property

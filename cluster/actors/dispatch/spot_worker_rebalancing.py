@@ -60,7 +60,7 @@ class PreemptionCosts:
         spec = group.spec
         usual_s = self._usual_s((spec.queue, spec.name))
         cost = PreemptionCost(usual_s, spec.priority, spec.max_retries, group.deadline_ms > 0)
-        return prefers_preemptible(cost.height)
+        return prefers_preemptible(cost.cost_s)
 
     def prefer_placed(self, job: Job, wants: Wants) -> bool | None:
         """Return whether a waiting job with worker requirements should prefer preemptible workers,
@@ -82,7 +82,7 @@ class PreemptionCosts:
             spec.max_retries - job.failures,
             extra is not None and extra.deadline_ms > 0,
             self._is_awaited(job.id),
-        ).height
+        ).cost_s
 
     def _usual_s(self, lane: LaneKey) -> float | None:
         return self.run_times.known_s(*lane) if self.run_times is not None else None

@@ -24,7 +24,7 @@ from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, ten
 from cluster.encryption_at_rest import TenantKeys
 from cluster.machine import commands as c
 from cluster.machine import views
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
@@ -345,7 +345,7 @@ class Sealer:
         if asked is None:
             return None
         asked = replace(asked, text=_text(envelopes, asked.text), note=_text(envelopes, asked.note))
-        if self._raft.feature_level < ISOLATION:
+        if self._raft.feature_level < LEVEL_12:
             return asked
         schema, secret = _value(envelopes, asked.schema), _text(envelopes, asked.secret)
         return replace(asked, schema=schema, secret=secret)
@@ -391,7 +391,7 @@ class Sealer:
     ) -> bytes | None:
         if envelopes is None or output is None:
             return output and escape_plaintext(output)
-        output = quoted(output)  # Below level ISOLATION, the machine passes it on unmarked.
+        output = quoted(output)  # Below level 12, the machine passes it on unmarked.
         return (
             envelopes.items(output)
             if is_mapped_over(self._raft.state, job_id)

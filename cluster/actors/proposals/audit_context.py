@@ -11,7 +11,7 @@ import msgspec
 from cluster.machine.audit.apply_and_audit import AUDITED
 from cluster.machine.audit.trail import Signed
 from cluster.machine.commands import Command
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 
 # The caller of the current API request. Empty if authentication is off.
 SIGNER: ContextVar[str] = ContextVar("signer", default="")
@@ -35,7 +35,7 @@ def signed(command: Command) -> Command:
 @contextmanager
 def replacing(definition: Callable[[], bytes], level: int) -> Iterator[None]:
     """Attach the old `definition` to the audit entry of a command that deletes or replaces it."""
-    is_kept = SIGNER.get() and level >= HOLDS
+    is_kept = SIGNER.get() and level >= LEVEL_9
     token = DEFINITION.set(definition() if is_kept else b"")
     try:
         yield
@@ -50,7 +50,7 @@ def one_entry(jobs: int, level: int) -> Iterator[Callable[[Sequence[int]], None]
     Call the yielded function with each command's result codes. After the first command that has an
     effect, later commands are no longer audited.
     """
-    signer, asked = SIGNER.set(SIGNER.get()), JOBS.set(jobs if level >= HOLDS else 0)
+    signer, asked = SIGNER.set(SIGNER.get()), JOBS.set(jobs if level >= LEVEL_9 else 0)
 
     def record_codes(codes: Sequence[int]) -> None:
         if not all(codes):

@@ -26,7 +26,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import Result
 from cluster.machine.commands import FireSchedule
 from cluster.machine.effects import Effects
@@ -206,7 +206,7 @@ def decision_of(
     if launches and _is_full(state, row.spec.queue):
         missed = Missed(NO_ROOM, min(launches), max(launches), len(launches))
         return decision._replace(launches=[], late=[], missed=[*decision.missed, missed])
-    if state.level < ISOLATION:
+    if state.level < LEVEL_12:
         return decision
     if launches == [row.next_nominal_ms] and 0 < row.last_nominal_ms == row.accounted_ms:
         return decision._replace(starts=(row.last_nominal_ms,))  # The previous occurrence has run.

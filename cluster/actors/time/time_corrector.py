@@ -18,7 +18,7 @@ from cluster.actors.time_slicing import Slices
 from cluster.clock import Clock
 from cluster.machine.command_results import DONE
 from cluster.machine.commands import SetTimeBack
-from cluster.machine.feature_level_support import REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.time.correct_one_timestamp import Shift
 from cluster.machine.time.forward_jump_records import jump_spanning
 from cluster.machine.time.state_timestamp_correction import due_time_correction
@@ -77,7 +77,7 @@ class TimeCorrector(Actor):
         """Return whether an automatic correction is safe: all clocks agree and are steady, and the
         log shows a jump to a wrong time that has not lasted long."""
         state, ahead_ms = self._raft.state, self._clocks.replicated_ahead_ms()
-        if ahead_ms <= max(AHEAD_MS_MIN, self._clocks.bound_ms) or state.level < REPAIRS:
+        if ahead_ms <= max(AHEAD_MS_MIN, self._clocks.bound_ms) or state.level < LEVEL_5:
             return False
         leap = jump_spanning(state.leaps, state.now_ms - ahead_ms)
         is_short = leap is not None and state.now_ms - leap[1] <= WRONG_MS_MAX

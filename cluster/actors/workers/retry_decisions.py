@@ -23,7 +23,7 @@ from cluster.machine.commands import (
     RemoveWorker,
 )
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
-from cluster.machine.feature_level_support import COMMAND_LEVELS, CORRECTIONS, HOLDS
+from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_7, LEVEL_9
 from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
 from cluster.machine.jobs.ending.worker_gone import could_explain, loss, was_lost_before
 from cluster.machine.tables import Job
@@ -86,12 +86,12 @@ class FailurePolicy:
         jobs = state.tables.jobs.rows_of(sorted(held))
         able = [*islice((job.id for job in jobs if seen_ms and could_explain(job, seen_ms)), 2)]
         is_shared = len(jobs) > 1 or not seen_ms
-        knows_shared = self._raft.feature_level >= CORRECTIONS
+        knows_shared = self._raft.feature_level >= LEVEL_7
         apart = set(texts)
         if is_shared and len(able) == 1:
             apart.add(able[0])
         again = {job.id for job in jobs if was_lost_before(job)}
-        if self._raft.feature_level >= HOLDS or (is_shared and not knows_shared):
+        if self._raft.feature_level >= LEVEL_9 or (is_shared and not knows_shared):
             apart |= again
         most = LAST_WORDS_CHARS_MAX // max(len(texts), 1)
         ends = [

@@ -31,7 +31,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import AddKey, EndGrace, Key, OpenAccess, RevokeKey, RotateKey
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from quorate.wire.api_keys import (
     AccessView,
     FurtherKey,
@@ -147,7 +147,7 @@ async def init_access(call: Call[InitRequest, Query]) -> NewKey:
     state = services.raft.state
     if views.access_activation(state) is not None or services.settings.access_key_file is not None:
         raise _opened_before()  # Write no log entry, because anybody can send this request.
-    require_level(services.raft.feature_level, SHARING, "keys need")
+    require_level(services.raft.feature_level, LEVEL_6, "keys need")
     grace_s = request.grace_seconds
     if grace_s is None:
         grace_s = GRACE_SECONDS if views.worker_count(state) else 0.0

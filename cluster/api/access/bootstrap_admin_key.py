@@ -15,7 +15,7 @@ from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, digest_of
 from cluster.machine import views
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.preflight import NodeStartError
 
 log = logging.getLogger("quorate.access")
@@ -83,7 +83,7 @@ async def ask_for_keys(services: Services, first: Key) -> None:
     raft = services.raft
     SIGNER.set(f"{first.name} ({first.id})")
     while views.access_activation(raft.state) is None:
-        if raft.is_leader and raft.feature_level >= SHARING:
+        if raft.is_leader and raft.feature_level >= LEVEL_6:
             command = OpenAccess(first, secrets.token_bytes(SECRET_BYTES))
             with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
                 await services.proposer.propose(command)

@@ -38,7 +38,7 @@ from cluster.machine.access.secrets import (
     SetSecret,
     tasks_of,
 )
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
@@ -135,7 +135,7 @@ async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
     box = b"" if value is UNSET else _sealed(call.request, name, value)
     if tasks is not UNSET:
         level = call.services.raft.feature_level
-        require_level(level, ISOLATION, "binding a secret to tasks needs")
+        require_level(level, LEVEL_12, "binding a secret to tasks needs")
         bound = None if ALL_TASKS in tasks else tuple(sorted(set(tasks)))
         await propose(call.services, BindSecret(name, bound, box))
     else:

@@ -25,7 +25,7 @@ from cluster.machine.access.payload_encryption_keys import SetPayloadKey
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.commands import PurgeDead
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.views import JobFilter
 from cluster.machine.workflows import views as workflow_views
@@ -47,7 +47,7 @@ async def put_encryption(call: Call[EncryptionRequest, Query]) -> EncryptionAnsw
     """The tenant's data key is itself encrypted with a key from the nodes' `encryption_key_file`.
     To rotate that key, add a new line for the tenant above the old line and repeat this request."""
     services, name, enabled = call.services, call.path("name"), call.body.enabled
-    require_level(services.raft.feature_level, SHARING, "encrypted payloads need")
+    require_level(services.raft.feature_level, LEVEL_6, "encrypted payloads need")
     row = access_views.payload_keys(services.raft.state).find(name)
     if not enabled and (row is None or not row.box):
         return EncryptionAnswer(name, enabled=False)
@@ -148,7 +148,7 @@ async def delete_tenant(call: Call[None, Query]) -> None:
     leave the history within minutes. Its encrypted data in backups becomes permanently unreadable
     once you also remove its line from `encryption_key_file`."""
     services, name = call.services, call.path("name")
-    require_level(services.raft.feature_level, SHARING, "tenants need")
+    require_level(services.raft.feature_level, LEVEL_6, "tenants need")
     if name == NO_TENANT:
         raise ProblemError(
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"

@@ -26,7 +26,7 @@ from cluster.api.jobs.write_route_helpers import RequestKey, earlier_result_if_f
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
 from cluster.machine.event_rules import Rule
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.hooks import Hook
 from cluster.machine.workflows.output_conditions import value_at
 from quorate.wire.hooks import DeduplicateBy
@@ -210,7 +210,7 @@ def stored_form(services: Services, definition: bytes, options: Options, needs: 
     with `needs`.
     """
     if options != Options():
-        require_level(services.raft.feature_level, ISOLATION, needs)
+        require_level(services.raft.feature_level, LEVEL_12, needs)
         definition = encode_json({**_fields(definition), OPTIONS: options})
     return escape_plaintext(definition)
 

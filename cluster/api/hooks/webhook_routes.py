@@ -64,7 +64,7 @@ from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import RetryJobs
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.hooks import SECRET_CHARACTERS_MAX, DeleteHook, Hook, PutHook, hooks
 from cluster.machine.jobs import lifecycle
 from quorate.wire.base import Page
@@ -294,7 +294,7 @@ def _legacy_key(services: Services, row: Hook, delivery: Delivery) -> RequestKey
         return None
     key, raft = _key_of(row, delivery.legacy_id), services.raft
     is_known = raft.state.tables.requests.get(key.key) is not None
-    return key if is_known or raft.feature_level < ISOLATION else None
+    return key if is_known or raft.feature_level < LEVEL_12 else None
 
 
 def _is_wanted(row: Hook, event: str) -> bool:

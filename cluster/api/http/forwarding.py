@@ -166,7 +166,7 @@ class Forwarding:
         if served.endpoint.on_refusal is not None and not served.fits(size):
             # The leader counts the refusals of this route, so it has to see the request.
             return await self._forward(request, handler, served.endpoint, dropped_bytes=size)
-        served.require_fit(size)  # Otherwise the leader would wait for the whole body.
+        served.require_body_size(size)  # Otherwise the leader would wait for the whole body.
         return await self._forward(request, handler, served.endpoint)
 
     async def _read_locally(

@@ -14,7 +14,7 @@ from aiohttp import web
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, as_utf8, media_type
 from quorate.wire.parsing import secret_references_in_requests as markers
-from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET, without_explicit
+from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET, as_text_references
 
 AT_ONCE_BYTES = 64 << 10  # larger bodies are rewritten in a thread
 
@@ -40,7 +40,7 @@ async def resolved_body(request: web.Request, raw: bytes) -> bytes:
         raise ProblemError("validation", f"{markers.HEADER} needs a JSON body, not MessagePack")
     raw = as_utf8(raw, kind)
     if marker is None:
-        return without_explicit(raw)
+        return as_text_references(raw)
     if not markers.MARKER.fullmatch(marker):
         raise ProblemError(
             "validation", f"the header {markers.HEADER} must have {markers.MARKER_RULE}"

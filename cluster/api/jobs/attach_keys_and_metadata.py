@@ -13,7 +13,7 @@ from cluster.api.jobs.description_and_metadata import KeysAndNotes
 from cluster.api.jobs.keys_and_worker_requirements import columns_of, job_keys_of
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.feature_level_support import RELAYS, SHARING
+from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyCommand, KeyJobs, KeySet
 
@@ -43,7 +43,7 @@ def key_and_note_commands(
 
 def require_notes(services: Services) -> None:
     """Raises ProblemError if the feature level is too low for descriptions and metadata."""
-    require_level(services.raft.feature_level, RELAYS, "descriptions and metadata of jobs need")
+    require_level(services.raft.feature_level, LEVEL_10, "descriptions and metadata of jobs need")
 
 
 def note_jobs(extras: Sequence[KeysOrNotes]) -> NoteJobs:
@@ -57,7 +57,7 @@ def note_jobs(extras: Sequence[KeysOrNotes]) -> NoteJobs:
 
 
 def _key_jobs(services: Services, keys: Sequence[Keyed]) -> Steps[KeyCommand]:
-    require_level(services.raft.feature_level, SHARING, "keys of jobs need")
+    require_level(services.raft.feature_level, LEVEL_6, "keys of jobs need")
     values = [each for each in keys if type(each) is dict]
     if len(values) == len(keys) and (columns := (yield from columns_of(values))) is not None:
         return KeyColumns(tuple(map(with_tenant, columns)), list(columns.values()))

@@ -34,7 +34,7 @@ from cluster.api.jobs.request_to_job_groups import priority_of, retry_of, to_ms
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declaration, declarations, row_name
 from cluster.machine.workers.remembered_pools import have_served
@@ -218,7 +218,7 @@ def confining_queues(services: Services) -> tuple[str, ...]:
     store them.
     """
     principal = PRINCIPAL.get()
-    is_confined = not principal.has_tenant and services.raft.feature_level >= ISOLATION
+    is_confined = not principal.has_tenant and services.raft.feature_level >= LEVEL_12
     return tuple(sorted(principal.queues)) if is_confined else ()
 
 
@@ -392,7 +392,7 @@ def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
     )
 
 
-def follows_from_declarations(services: Services, spec: JobSpec, given: frozenset[str]) -> bool:
+def are_defaults_cacheable(services: Services, spec: JobSpec, given: frozenset[str]) -> bool:
     """Returns whether the result of `spec_with_defaults` can be cached until a task's declaration
     changes. It cannot if it also depends on which tenants exist, or on which queues workers have
     served.

@@ -29,7 +29,7 @@ from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import function_of, records_before_step
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_move
 from cluster.api.jobs.write_route_helpers import NO_ROOM, propose
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import PerJob, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
@@ -45,7 +45,7 @@ from cluster.machine.durable.step_journal import (
     Save,
     Wait,
 )
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import MAILBOX
@@ -97,7 +97,7 @@ _rng = random.SystemRandom()
 async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     """The response has one result for each move, in the order of the request."""
     services, body = call.services, call.body
-    require_level(services.raft.feature_level, RELAYS, "steps of functions need")
+    require_level(services.raft.feature_level, LEVEL_10, "steps of functions need")
     worker_id = 0 if body.worker_id is None else parse_worker_id(body.worker_id)
     proposed, answers = list[tuple[int, JournalOperation]](), [wire.MoveAnswer()] * len(body.moves)
     faulty = set[int]()  # Jobs with a rejected move. Their later moves are rejected too.
@@ -220,7 +220,7 @@ async def _prepared(
         return mailbox_move(services, now_ms, job_id, move), 0, ()
     spec = job.spec_row.spec
     if move.kind == "clean_up":
-        require_level(services.raft.feature_level, ISOLATION, "clean-up after a cancellation needs")
+        require_level(services.raft.feature_level, LEVEL_12, "clean-up after a cancellation needs")
     if move.kind in ("call", "again"):
         with as_job(services, spec.queue, job_id):
             move = await with_data_quoted(services, spec, job.payload, move)

@@ -18,7 +18,7 @@ from cluster.api.jobs.attach_keys_and_metadata import AttachCommands
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import JobGroup, SubmitLinked
-from cluster.machine.feature_level_support import ISOLATION, SHARING
+from cluster.machine.feature_level_support import LEVEL_6, LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import cause_text
 from cluster.machine.jobs.links.commands import DatedGroup, Dependency, LinkedGroup, SubmitDated
@@ -90,14 +90,14 @@ def _command(
     times = [group.logical if isinstance(group, DatedGroup) else None for group in groups]
     if not any(times):
         return SubmitLinked(resolved, *key)
-    require_level(services.raft.feature_level, ISOLATION, "`logical_time` needs")
+    require_level(services.raft.feature_level, LEVEL_12, "`logical_time` needs")
     dated: list[Any] = [(*astuple(each), time) for each, time in zip(resolved, times, strict=True)]
     return SubmitDated([DatedGroup(*fields) for fields in dated], *key)
 
 
 def require_links(services: Services) -> None:
     require_level(
-        services.raft.feature_level, SHARING, "dependencies, locks and follow-up jobs need"
+        services.raft.feature_level, LEVEL_6, "dependencies, locks and follow-up jobs need"
     )
 
 

@@ -72,11 +72,11 @@ from cluster.api.shared_query_types import JobsQuery, WaitQuery
 from cluster.api.undo.begin_undoable_operation import ASKED, UNDO, open_undo_if_requested
 from cluster.history import HistoryError
 from cluster.machine import views
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import PerJob, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
@@ -320,8 +320,8 @@ def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> Re
     repeats the failed steps. Raises ProblemError."""
     level = services.raft.feature_level
     if choice == "keep":
-        require_level(level, ISOLATION, "keeping failed steps needs")
-    if choice == "refuse" or level < ISOLATION:
+        require_level(level, LEVEL_12, "keeping failed steps needs")
+    if choice == "refuse" or level < LEVEL_12:
         return command
     return RetryFunctions(**asdict(command), failed_steps=KEEP if choice == "keep" else REPEAT)
 
@@ -342,7 +342,7 @@ def retry_command(
     run_at_ms = services.clock.now_ms() + to_ms(delay_s) if delay_s else 0
     # Below this level, an explicit release is still set, so that the command is rejected instead of
     # being misread by older members.
-    sets_release = changes.release is not None or services.raft.feature_level >= RELAYS
+    sets_release = changes.release is not None or services.raft.feature_level >= LEVEL_10
     return RetryJobs(
         job_ids,
         run_at_ms,
@@ -419,7 +419,7 @@ async def _logical_time_of(services: Services, view: JobView) -> LogicalTime | N
     if job is not None:
         return None if job.extra is None else job.extra.logical
     row = tables.schedules.get(view.schedule_id) if view.schedule_id else None
-    if row is None or services.raft.feature_level < ISOLATION:
+    if row is None or services.raft.feature_level < LEVEL_12:
         return None
     run = tables.run_index.find(row.id, view.nominal_ms)
     if run is not None:

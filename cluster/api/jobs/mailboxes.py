@@ -45,7 +45,7 @@ from cluster.machine import views
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes import table as limits
@@ -117,7 +117,7 @@ async def send_by_key(call: Call[wire.AddressedMessageRequest, SendQuery]) -> we
 def _command(call: Call[Any, SendQuery]) -> SendMessage:
     """Builds the `SendMessage` command, without a recipient yet. Raises ProblemError."""
     services, body = call.services, call.body
-    require_level(services.raft.feature_level, ISOLATION, "mailboxes need")
+    require_level(services.raft.feature_level, LEVEL_12, "mailboxes need")
     if KEY_NUMBER.name in call.request.headers:
         text = f"{KEY_NUMBER.name} is only for batches of jobs. Send the message without it."
         raise ProblemError("validation", text)

@@ -19,7 +19,7 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
-from cluster.machine.feature_level_support import RELAYS, SHARING
+from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs import wait_reasons
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.description_and_metadata import read_notes
@@ -124,10 +124,10 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
     notes = _notes(patch, old)
     if notes is not None:
         require_level(
-            services.raft.feature_level, RELAYS, "changing descriptions and metadata needs"
+            services.raft.feature_level, LEVEL_10, "changing descriptions and metadata needs"
         )
     moved = patch.delay_seconds is not None or patch.run_at is not None
-    require_level(services.raft.feature_level, SHARING, "changing jobs needs")
+    require_level(services.raft.feature_level, LEVEL_6, "changing jobs needs")
     now_ms = services.clock.now_ms()
     command = ChangeJob(
         job_id, changes, due_ms(times, now_ms) or now_ms if moved else None,

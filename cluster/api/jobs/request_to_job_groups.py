@@ -47,7 +47,7 @@ from cluster.machine.commands import (
 from cluster.machine.jobs.links.commands import Callback, DatedGroup, Dependency, LinkedGroup, Needs
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
-from cluster.machine.time.correct_one_timestamp import unnamed
+from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, mark_explicit_null
@@ -365,7 +365,9 @@ def _expires_ms(request: JobRequest, starts_ms: int) -> int:
         ends_ms = (
             0 if (wait_s := request.queue_timeout_seconds) is None else starts_ms + to_ms(wait_s)
         )
-        return unnamed(ends_ms) if ON_CONFLICT[request.on_conflict] in FOLLOWING else ends_ms
+        return (
+            mark_as_computed(ends_ms) if ON_CONFLICT[request.on_conflict] in FOLLOWING else ends_ms
+        )
     expires_ms = instant_ms(request.expires_at, "/expires_at")
     if expires_ms <= starts_ms:
         raise validation_error("/expires_at", "expires_at must be later than the job's start time")

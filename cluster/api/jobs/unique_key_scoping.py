@@ -1,6 +1,6 @@
 """Scopes unique keys by task: the same key for two tasks counts as two keys.
 
-The state has one table of keys, so from feature level SHARING on, the task name is stored with the
+The state has one table of keys, so from feature level 6 on, the task name is stored with the
 key. A key that an older release stored has no name, and still applies to the task of its job.
 """
 
@@ -19,7 +19,7 @@ from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.commands import FOLLOWING, JobGroup
-from cluster.machine.feature_level_support import ISOLATION, RELAYS, SHARING
+from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10, LEVEL_12
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import CACHED
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_CACHE,
@@ -31,13 +31,13 @@ from cluster.machine.jobs.storage.submit_commands import (
 async def scope_keys_to_tasks(services: Services, groups: list[JobGroup]) -> None:
     """Rewrites the groups' unique keys in place to their stored form, with the task name."""
     level = services.raft.feature_level
-    if level < ISOLATION and any(group.on_conflict == ON_CONFLICT_CACHE for group in groups):
-        require_level(level, ISOLATION, "the result cache needs")
-    if level < SHARING:
+    if level < LEVEL_12 and any(group.on_conflict == ON_CONFLICT_CACHE for group in groups):
+        require_level(level, LEVEL_12, "the result cache needs")
+    if level < LEVEL_6:
         return
     for group in groups:
         if group.on_conflict in FOLLOWING:
-            require_level(level, RELAYS, "ordering jobs by their unique key needs")
+            require_level(level, LEVEL_10, "ordering jobs by their unique key needs")
         keys = group.unique_keys
         if keys and group.on_conflict == ON_CONFLICT_CACHE:
             await _use_cache(services, group, keys)

@@ -25,7 +25,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
 from cluster.api.http.minimal_http import SubmissionHead
 from cluster.api.jobs.admission import quotas_of
-from cluster.api.jobs.declared_task_defaults import follows_from_declarations
+from cluster.api.jobs.declared_task_defaults import are_defaults_cacheable
 from cluster.api.jobs.fast_submission import fill_defaults, read_fast_submission
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
@@ -119,9 +119,7 @@ class ValidatedOptionsCache:
         submission = read_fast_submission(head, body, services.clock.now_ms(), services.settings)
         if submission is None or submission.given is None:
             return None
-        is_stable = follows_from_declarations(
-            services, submission.groups[0].spec, submission.given[0]
-        )
+        is_stable = are_defaults_cacheable(services, submission.groups[0].spec, submission.given[0])
         if not fill_defaults(services, submission):
             return None
         spec = submission.groups[0].spec

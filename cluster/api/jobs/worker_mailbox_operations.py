@@ -18,7 +18,7 @@ from cluster.machine.durable.step_journal import (
     Reply,
     Wait,
 )
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.mailboxes.table import MAILBOX
 from quorate.wire.durable import Move
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
@@ -31,7 +31,7 @@ MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish",
 
 def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> JournalOperation:
     """Validates one mailbox operation and builds its record for the log. Raises ProblemError."""
-    require_level(services.raft.feature_level, ISOLATION, "mailboxes need")
+    require_level(services.raft.feature_level, LEVEL_12, "mailboxes need")
     who = job_id, move.attempt, move.number
     if move.kind == "close_mailbox":
         return CloseMailbox(*who)

@@ -35,7 +35,7 @@ from cluster.machine.commands import (
     SubmitMixed,
 )
 from cluster.machine.durable.step_journal import AdvanceFunctions
-from cluster.machine.feature_level_support import COMMAND_LEVELS, RELAYS
+from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_10
 from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, counted_key
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
@@ -123,7 +123,7 @@ def _parse_numbered_key(key: str, number: str, ttl_ms: int, services: Services) 
             "after letters and digits",
         )
     ordinary = AtomicBatchKey(request_key_of(key), 0, ttl_ms)
-    if services.raft.feature_level < RELAYS or answered_before(services, ordinary) is not None:
+    if services.raft.feature_level < LEVEL_10 or answered_before(services, ordinary) is not None:
         return ordinary  # The batch may predate the raise of the feature level.
     return AtomicBatchKey(counted_key(with_tenant(found[1]), int(number)))
 

@@ -16,7 +16,7 @@ from cluster.api.errors import require_level
 from cluster.api.job_rendering import retry_answer, seconds_or_none
 from cluster.api.jobs.request_to_job_groups import callback_of, needs_of
 from cluster.machine.commands import PutLinkedSchedule, PutSchedule
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import read_notes
 from cluster.machine.jobs.links.commands import Callback, Needs
@@ -62,7 +62,7 @@ def with_callbacks_and_requirements(
     if on_success is None and on_failure is None and needs is None:
         return put
     given = "schedules with follow-up jobs, keys, locks or other requirements need"
-    require_level(services.raft.feature_level, SHARING, given)
+    require_level(services.raft.feature_level, LEVEL_6, given)
     if stored is not None:
         on_success = _keep_creator(on_success, stored.on_success)
         on_failure = _keep_creator(on_failure, stored.on_failure)

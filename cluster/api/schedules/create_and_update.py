@@ -71,7 +71,7 @@ from cluster.api.schedules.request_to_plan import (
 from cluster.machine import views
 from cluster.machine.command_results import Rejected, Result, Scheduled, Versioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
-from cluster.machine.feature_level_support import ISOLATION, REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_12
 from cluster.machine.schedules.commands import (
     NoteOmissions,
     Omissions,
@@ -151,7 +151,7 @@ def version_asked(services: Services, request: web.Request, schedule_id: str) ->
     version. Raises the problem `version_mismatch`."""
     condition = condition_of(request)
     condition.check(views.schedule(services.raft.state, schedule_id))
-    return condition.version if services.raft.feature_level >= REPAIRS else 0
+    return condition.version if services.raft.feature_level >= LEVEL_5 else 0
 
 
 class Stored(NamedTuple):
@@ -268,7 +268,7 @@ async def draft(
     keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if workflow else 0)
     if not keep_runs:
         return put
-    require_level(services.raft.feature_level, ISOLATION, "`keep_runs` needs")
+    require_level(services.raft.feature_level, LEVEL_12, "`keep_runs` needs")
     return with_run_index(with_omissions(put, Omissions()), workflow, keep_runs)
 
 
@@ -284,7 +284,7 @@ async def _work_of(
     if starts_workflow(request):
         from cluster.api.schedules.scheduled_workflows import build
 
-        require_level(services.raft.feature_level, ISOLATION, "schedules of workflows need")
+        require_level(services.raft.feature_level, LEVEL_12, "schedules of workflows need")
         return await build(services, request, stored)
     spec = spec_of(request, services.settings)
     require_queue(spec.queue)
@@ -292,19 +292,19 @@ async def _work_of(
     if b"quorate." in payload and PLACEHOLDER.search(payload):
         from cluster.api.schedules.scheduled_workflows import require_known_placeholders
 
-        require_level(services.raft.feature_level, ISOLATION, "placeholders in payloads need")
+        require_level(services.raft.feature_level, LEVEL_12, "placeholders in payloads need")
         require_known_placeholders(payload, "/payload" if request.command is None else "/command")
     return spec, payload if stored is None else respelled(payload, stored.payload), None
 
 
 def _require_level(services: Services, plan: Plan) -> None:
     """Refuses cron syntax that a member of an older release could not read if it became leader."""
-    if services.raft.feature_level < REPAIRS:
+    if services.raft.feature_level < LEVEL_5:
         for trigger in (*plan.triggers, *plan.unless):
             if is_recent(trigger.cron):
                 raise ProblemError(
                     "feature_level",
-                    f"{trigger.cron!r} has a year, #L or +, which needs feature level {REPAIRS}: "
+                    f"{trigger.cron!r} has a year, #L or +, which needs feature level {LEVEL_5}: "
                     "run `quorate cluster upgrade`",
                 )
 
@@ -376,7 +376,7 @@ def _stored_definition(services: Services, schedule_id: str) -> bytes:
 
 
 def _version(services: Services, result: Scheduled, before: ScheduleView | None) -> int:
-    """Returns the version that was stored. Below feature level REPAIRS, the result does not carry
+    """Returns the version that was stored. Below feature level 5, the result does not carry
     it."""
     if isinstance(result, Versioned):
         return result.version

@@ -49,7 +49,7 @@ from cluster.api.schedules.render import definition_of
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import PutSchedule
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.schedules.commands import (
@@ -93,7 +93,7 @@ def filled(
 ) -> tuple[wire.ScheduleRequest, Omissions | None]:
     """Returns the request with its task's declared defaults, and the record of what it omitted."""
     complete = with_defaults(services, request)
-    if services.raft.feature_level < ISOLATION:
+    if services.raft.feature_level < LEVEL_12:
         return complete, None
     return complete, _of_current_key(
         {*_explicit_options(request)}, has_defaults=complete is not request
@@ -137,7 +137,7 @@ def after_change(
 ) -> Omissions | None:
     """Returns the record of omitted options after a partial change. `request` is the changed
     definition before defaults are filled in, and `names` are the fields that were changed."""
-    if services.raft.feature_level < ISOLATION:
+    if services.raft.feature_level < LEVEL_12:
         return None
     old, principal = omissions_of(services, view.id), PRINCIPAL.get()
     before = old.given if old is not None else _all_options(request)

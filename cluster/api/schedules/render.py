@@ -21,7 +21,7 @@ from cluster.api.schedules.callback_and_lock_conversion import (
     needs_answer,
     workflow_of,
 )
-from cluster.api.schedules.request_to_plan import WEEKDAYS, is_drawn
+from cluster.api.schedules.request_to_plan import WEEKDAYS, has_hashed_fields
 from cluster.clock import Clock
 from cluster.machine.commands import PutSchedule
 from cluster.machine.jobs.created_by_tag import split_tags
@@ -163,7 +163,7 @@ def _explanation(plan: Plan, seed: str) -> str:
 def explanation(plan: Plan, schedule_id: str) -> str:
     """Describes the plan in a sentence. Equal plans share a cache entry, because a list may show
     hundreds."""
-    return _explanation(plan, schedule_id if is_drawn(plan) else "")
+    return _explanation(plan, schedule_id if has_hashed_fields(plan) else "")
 
 
 def full_definition(view: ScheduleView) -> bytes:

@@ -232,10 +232,10 @@ def adopt_anchors(plan: Plan, request: wire.ScheduleRequest, stored: Plan) -> Pl
 def needs_final_id(plan: Plan) -> bool:
     """Returns whether the schedule's id decides when it runs, so that it must be known
     beforehand."""
-    return is_drawn(plan) or plan.jitter_ms > 0
+    return has_hashed_fields(plan) or plan.jitter_ms > 0
 
 
-def is_drawn(plan: Plan) -> bool:
+def has_hashed_fields(plan: Plan) -> bool:
     """Returns whether a cron expression of the plan may have an `H`, which stands for a value that
     is hashed from the schedule's id.
     """

@@ -33,7 +33,7 @@ from cluster.api.schedules.runs_by_date import (
 from cluster.machine import views
 from cluster.machine.command_results import BackfillStarted, Fired
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.commands import (
     CancelBackfill,
@@ -190,7 +190,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
 
 async def _interval_start(services: Services, view: ScheduleView, nominal_ms: int) -> int:
     """Returns the start of a run's data interval, or 0 below the feature level that stores it."""
-    if services.raft.feature_level < ISOLATION:
+    if services.raft.feature_level < LEVEL_12:
         return 0
     return await services.planner.interval_start(view.plan, view.id, nominal_ms)
 
@@ -199,8 +199,8 @@ def _max_parallel(services: Services, view: ScheduleView, request: wire.Backfill
     """Returns the backfill's limit of parallel runs, or 0 if an overlap policy decides."""
     level = services.raft.feature_level
     if request.max_parallel or request.skip_succeeded or request.order != "oldest_first":
-        require_level(level, ISOLATION, "`max_parallel`, `order` and `skip_succeeded` need")
-    if request.max_parallel or request.overlap is not None or level < ISOLATION:
+        require_level(level, LEVEL_12, "`max_parallel`, `order` and `skip_succeeded` need")
+    if request.max_parallel or request.overlap is not None or level < LEVEL_12:
         return request.max_parallel or 0
     is_pipeline = view.workflow is not None or is_date(request.from_) or is_date(request.to)
     return wire.PARALLEL_DEFAULT if is_pipeline else 0
@@ -325,7 +325,7 @@ class StopQuery(Query, forbid_unknown_fields=True, frozen=True):
 async def stop_backfill(call: Call[None, StopQuery]) -> None:
     schedule_id, number = call.path("schedule_id"), _number_of(call.path("backfill_id"))
     if call.query.cancel_runs:
-        require_level(call.services.raft.feature_level, ISOLATION, "`cancel_runs` needs")
+        require_level(call.services.raft.feature_level, LEVEL_12, "`cancel_runs` needs")
     kind = CancelBackfill if call.query.cancel_runs else StopBackfill
     await propose(call.services, kind(schedule_id, number))
 

@@ -49,7 +49,7 @@ from cluster.api.templates.validation_and_filling import (
     try_request,
 )
 from cluster.api.workflows import workflow_routes as workflows
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.templates import (
     BYTES_MAX,
     DeleteTemplate,
@@ -190,7 +190,7 @@ def _require_share(table: Templates, size: int) -> None:
 
 
 async def change(services: Services, command: Any) -> None:
-    require_level(services.raft.feature_level, RELAYS, "templates need")
+    require_level(services.raft.feature_level, LEVEL_10, "templates need")
     await propose(services, command)
     if len(services.raft.state.tables.schedule_workflows):
         await follow_at_once(services, [command.name])

@@ -14,7 +14,7 @@ from cluster.api.access.role_permissions import OPERATE_QUEUE, SUBMIT_QUEUE, Nee
 from cluster.api.endpoint_framework import Call, Header
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.undo.log import BeginUndo, UndoEntry
 
 # Undoing an action needs the same rights as the action.
@@ -69,7 +69,7 @@ async def open_undo(
 ) -> Opened:
     """Creates an undo record, unless `jobs` is 0. `before` is the id that an earlier request of the
     same operation got; that record is reused."""
-    if not jobs or services.raft.feature_level < RELAYS:
+    if not jobs or services.raft.feature_level < LEVEL_10:
         return NOT_OPENED
     known = services.raft.state.tables.undo_log.entries.get(int(before or 0))
     if known is not None and known.action == action and is_own(known):

@@ -13,7 +13,7 @@ from cluster.api.jobs.durable_step_routes import AFTER_ALL, has_holds, last_own
 from cluster.machine import views
 from cluster.machine.command_results import PerJob, Result
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs.ending.outcome_json_for_dependents import as_json
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Begun, Saved
@@ -48,7 +48,7 @@ def _new_function_facts(services: Services, worker_id: int, item: Held) -> tuple
     view = views.job(state, item.job_id)
     if view is None or (view.attempt, view.worker_id) != (item.attempt, worker_id):
         return 0, False
-    if state.tables.functions.find(item.job_id) is not None or state.level < RELAYS:
+    if state.tables.functions.find(item.job_id) is not None or state.level < LEVEL_10:
         return 0, False
     if services.step_capacity.pause_seconds(item.job_id):
         return 0, False

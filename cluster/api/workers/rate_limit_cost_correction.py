@@ -11,7 +11,7 @@ from cluster.api.jobs.lookup_and_listing import unknown_job
 from cluster.api.workers.polling import report_of
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.rate_limit_cost_correction import loses_places
 from quorate.wire.workers import UsedRequest
@@ -28,7 +28,7 @@ routes = Routes("workers")
 )
 async def correct_costs(call: Call[UsedRequest, Query]) -> None:
     services, (worker_id, job_id, attempt) = call.services, report_of(call)
-    require_level(services.raft.feature_level, SHARING, "costs of jobs need")
+    require_level(services.raft.feature_level, LEVEL_6, "costs of jobs need")
     for name, cost in call.body.used.items():
         if loses_places(services.raft.state, job_id):
             return  # The estimate remains in effect.

@@ -31,7 +31,7 @@ from cluster.api.schedules.runs_by_date import (
 )
 from cluster.api.workflows.workflow_routes import find_workflow, workflow_answer
 from cluster.machine.command_results import Rejected
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerun_and_mark_steps
@@ -84,7 +84,7 @@ async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
     first, and do not count for the schedule's overlap policy."""
     services, request = call.services, call.body
     schedule = find_schedule(services, call.path("schedule_id"))
-    require_level(services.raft.feature_level, ISOLATION, "rerunning steps needs")
+    require_level(services.raft.feature_level, LEVEL_12, "rerunning steps needs")
     timezone = schedule.plan.timezone
     bound_ms(timezone, request.from_, "/from")  # Both bounds are required, so "" is refused.
     bound_ms(timezone, request.to, "/to")
@@ -126,7 +126,7 @@ async def mark_step(call: Call[wire.MarkRequest, Query]) -> wire.WorkflowView:
 
 def _find(services: Services, text: str) -> Workflow:
     workflow_id = find_workflow(services, text).id
-    require_level(services.raft.feature_level, ISOLATION, "rerunning and marking steps need")
+    require_level(services.raft.feature_level, LEVEL_12, "rerunning and marking steps need")
     return services.raft.state.tables.workflows.by_id[workflow_id]
 
 

@@ -31,7 +31,7 @@ from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.workflows.event_delivery import answered_before, has_room
 from quorate.wire import events as wire
@@ -76,7 +76,7 @@ async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
             await _require_room(services, name, len(payload))
     job_ids = [*map(int, await start_jobs(services, starting, name, payload, key))]
     command = SendEvent(name, payload, ttl_ms)
-    if services.raft.feature_level >= ISOLATION:
+    if services.raft.feature_level >= LEVEL_12:
         command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)
     result = await _propose(services, command)
     if isinstance(result, DeliveredBefore):
@@ -116,7 +116,7 @@ def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
 async def _require_room(services: Services, name: str, payload_bytes: int) -> None:
     if has_room(services.raft.state, name, payload_bytes):
         return
-    if services.raft.feature_level < ISOLATION:
+    if services.raft.feature_level < LEVEL_12:
         raise _refusal(services, Rejected.FULL, name)
     await _propose(services, MakeRoomForEvent(name, payload_bytes))
 
@@ -131,7 +131,7 @@ async def _propose(services: Services, command: SendEvent | MakeRoomForEvent) ->
 def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
     """Converts a rejection into an error. If a limit was reached, the error names the limit."""
     state = services.raft.state
-    if rejected is Rejected.FULL and state.level < ISOLATION:
+    if rejected is Rejected.FULL and state.level < LEVEL_12:
         return refusal(rejected, about=SendEvent(name, b"", 0))
     if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
         text = full_text(

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.api.access.queue_scope import require_queue
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.errors import ProblemError, require_fit, require_rules
+from cluster.api.errors import ProblemError, require_pattern, require_rules
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import (
     callback_of,
@@ -98,7 +98,7 @@ def _plans(flattened: Sequence[FlattenedStep], settings: Settings) -> Steps[tupl
         )
     places: dict[str, int] = {}
     for place, request in enumerate(requests):
-        require_fit(names[request.id], STEP_ID, STEP_ID_RULE, f"/steps/{place}/id")
+        require_pattern(names[request.id], STEP_ID, STEP_ID_RULE, f"/steps/{place}/id")
         if request.id in places:
             raise validation_error(
                 f"/steps/{place}/id",

@@ -48,7 +48,7 @@ from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.api.workflows.validate_and_plan_steps import plans_of
 from cluster.machine import views as job_views
 from cluster.machine.command_results import Rejected, Submitted
-from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.workflows import views
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
@@ -142,8 +142,8 @@ def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:
     if request.key is None:
         return 0
     if ttl_s is not None:
-        require_level(services.raft.feature_level, HOLDS, "`key_ttl_seconds` needs")
-    elif services.raft.feature_level < HOLDS:
+        require_level(services.raft.feature_level, LEVEL_9, "`key_ttl_seconds` needs")
+    elif services.raft.feature_level < LEVEL_9:
         return 0
     return to_ms(services.settings.idempotency_ttl_seconds if ttl_s is None else ttl_s)
 
@@ -176,14 +176,14 @@ def require_supported_features(
     judged = {edge.step for plan in plans for edge in plan.after if edge.when is not None}
     if judged or request.timeout_seconds:
         message = "conditions on outputs, and timeouts of workflows, need"
-        require_level(services.raft.feature_level, CORRECTIONS, message)
+        require_level(services.raft.feature_level, LEVEL_7, message)
     if request.logical_time is not None:
-        require_level(services.raft.feature_level, ISOLATION, "`logical_time` needs")
+        require_level(services.raft.feature_level, LEVEL_12, "`logical_time` needs")
     if any(plan.is_followed for plan in plans):
         message = "steps with `on_success` or `on_failure` need"
-        require_level(services.raft.feature_level, HOLDS, message)
+        require_level(services.raft.feature_level, LEVEL_9, message)
     if any(plan.wait is not None and plan.wait.takes for plan in plans):
-        require_level(services.raft.feature_level, HOLDS, "steps that consume events need")
+        require_level(services.raft.feature_level, LEVEL_9, "steps that consume events need")
     for step in map(plans.__getitem__, judged):
         if services.data_keys.sealing(step.spec.queue) is not None:
             raise ProblemError(

@@ -33,7 +33,7 @@ from cluster.consensus.replication.replicator import Replicator
 from .lease import Lease
 from .new_generation_election import Founder
 from .old_generation_fencing import Fencing
-from .switchover_decisions import REGION, Placement
+from .switchover_decisions import REGION, RegionLayout
 
 SURVEY_EVERY_S = 1.0
 SURVEYS_PER_LEASE = 10
@@ -71,7 +71,7 @@ class Regions(RaftComponent):
         self.obstacle = ""
         self.lag = Lag(shared, replicator)
         self.lease = Lease(shared, election)
-        self.placement = Placement(shared, membership, replicator)
+        self.placement = RegionLayout(shared, membership, replicator)
         self.fencing = Fencing(shared, fail)
         self.founder = Founder(
             shared, lambda: bool(self.layout.regions) and not self.lease.wait_s()

@@ -45,7 +45,7 @@ def with_successor(layout: Layout, voters: tuple[str, ...]) -> Layout:
     return replace(layout, successor=min(eligible, key=voting.__contains__, default=""))
 
 
-class Placement(RaftComponent):
+class RegionLayout(RaftComponent):
     """Makes the leader's automatic changes for regions: records each member's region, carries out a
     switchover, and moves leadership to the preferred region.
 

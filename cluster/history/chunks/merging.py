@@ -72,7 +72,9 @@ class Merger:
         self._writer = writer
         # a pass measures from the last finish time in a range's first chunk
         self._span_ms = span_ms // 2
-        self._totals = hourly_and_daily_totals.Totals(reader.db, reader.chunk, writer.fresh.take)
+        self._totals = hourly_and_daily_totals.TotalsAggregator(
+            reader.db, reader.chunk, writer.fresh.take
+        )
         self.chunks_merged = 0
 
     def steps(self) -> Iterator[None]:

@@ -84,7 +84,7 @@ class RunTrace(NamedTuple):
     job_id: int
     start_ms: int
     end_ms: int
-    broods: dict[Origin, ChildJobStats]
+    children: dict[Origin, ChildJobStats]
     others: frozenset[int]
 
 
@@ -102,7 +102,7 @@ class RunTraces(NamedTuple):
         return name in self.unread or (self.unread_from is not None and name >= self.unread_from)
 
 
-def maker_of(key: str) -> int:
+def parent_id_of(key: str) -> int:
     """Returns the parent job id that a job's unique key starts with, or 0. Workers use the same
     rule."""
     found = _KEY.match(key)
@@ -138,7 +138,7 @@ def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
                 if not traces:
                     unread.add(name)
             ended[name] = traces
-            if traces and traces[0].broods and name in live:
+            if traces and traces[0].children and name in live:
                 with suppress(TimeoutError):  # without it, live jobs show the run's progress
                     going[name] = _trace(store, live[name], 0, NO_END, until_s)
     return RunTraces(ended, going, frozenset(unread), name or None)
@@ -186,7 +186,7 @@ def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
     for start, stop in pairwise(edges):
         if schedules[start] or statuses[start] in ("cancelled", "skipped"):
             continue
-        is_one = maker_of(keys[start]) == maker_of(keys[stop - 1])
+        is_one = parent_id_of(keys[start]) == parent_id_of(keys[stop - 1])
         for low, high in [(start, stop)] if is_one else pairwise(range(start, stop + 1)):
             origin = _origin(trace, (queues[low], tasks[low]), tags[low], keys[low])
             if origin is not None:
@@ -195,18 +195,18 @@ def _count(trace: RunTrace, rows: Chunk, last_ms: int) -> None:
                     high - low, min(dues), max(dues), min(ends), max(ends),
                     sum(ends) - sum(started[low:high]), sum(ends) - sum(dues),
                 )  # fmt: skip
-                trace.broods.setdefault(origin, ChildJobStats()).add(child_stats)
+                trace.children.setdefault(origin, ChildJobStats()).add(child_stats)
 
 
 def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:
     """Determines from their key and tags how jobs are related to a schedule's run. Returns None if
     they belong to another run."""
-    maker, is_called = maker_of(key), False
+    parent_id, is_called = parent_id_of(key), False
     for tag in tags:
         if step := _STEP.match(tag):
             return Origin(lane, workflow=int(step[1]), step=step[2])
         if tag.startswith(CALLED):
-            maker, is_called = maker_of(tag.removeprefix(CALLED)), True
-    if maker == trace.job_id:
+            parent_id, is_called = parent_id_of(tag.removeprefix(CALLED)), True
+    if parent_id == trace.job_id:
         return Origin(lane, True, is_called)
-    return None if maker in trace.others else Origin(lane, is_deeper=maker > trace.job_id)
+    return None if parent_id in trace.others else Origin(lane, is_deeper=parent_id > trace.job_id)

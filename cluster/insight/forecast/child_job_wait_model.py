@@ -18,7 +18,7 @@ from cluster.insight.forecast.child_job_discovery import (
     ChildJobStats,
     RunTrace,
     RunTraces,
-    maker_of,
+    parent_id_of,
 )
 from cluster.insight.forecast.dependency_graph import PARTS_MAX, Parts, TrackedRun
 from cluster.insight.forecast.excluded_queues_and_tasks import LeftOut, leaves_out
@@ -69,30 +69,30 @@ class ChildWaits:
             if each.what == "schedule":
                 runs[each.name].append(each)
         for name, named in runs.items():
-            routine = self._routine(named[0], traces)
+            pattern = self._pattern_of(named[0], traces)
             for place, run in enumerate(named):
-                if routine.has_unlinked_children:
+                if pattern.has_unlinked_children:
                     run.guesses += (UNLINKED_CHILDREN,)
                 if traces.lacks(name):
                     run.guesses += (UNREAD,)
                 elif not traces.ended.get(name, True):
                     run.guesses += (NEVER,)
                 if run.job_id:
-                    self._read_live(run, routine, traces)
-                elif not routine.stages:
+                    self._read_live(run, pattern, traces)
+                elif not pattern.stages:
                     continue
                 elif place < RUNS_MAX and (not place or len(self._parts.all) < PARTS_MAX // 2):
-                    self._read_coming(run, routine)
+                    self._read_coming(run, pattern)
                 else:  # omit the run: without its stages, its end is unknown
                     omitted.add(id(run))
         self._parts.named = [each for each in self._parts.named if id(each) not in omitted]
 
-    def _routine(self, run: TrackedRun, traces: RunTraces) -> RunPattern:
+    def _pattern_of(self, run: TrackedRun, traces: RunTraces) -> RunPattern:
         ended = traces.ended.get(run.name, ())
         if not ended:
             return RunPattern()
         alive = {source for trace in ended for source in self._live_children(run, trace.job_id)}
-        return routine_of(self._state, ended, lambda lane: self._counts(run, lane), alive)
+        return run_pattern_of(self._state, ended, lambda lane: self._counts(run, lane), alive)
 
     def _counts(self, run: TrackedRun, lane: Lane) -> bool:
         """Returns whether a lane can hold the run's children: it is not excluded and has the same
@@ -108,19 +108,23 @@ class ChildWaits:
         tables, found = self._state.tables, defaultdict[int, list[int]](list)
         flows = tables.workflows.by_id
         for key, record in tables.uniques.items():
-            if not record.expires_ms and record.job_id not in flows and (maker := maker_of(key)):
-                found[maker].append(record.job_id)
+            if (
+                not record.expires_ms
+                and record.job_id not in flows
+                and (parent_id := parent_id_of(key))
+            ):
+                found[parent_id].append(record.job_id)
         for flow_id in self._parts.workflows:
-            found[maker_of_workflow(flows[flow_id])].append(flow_id)
+            found[parent_id_of_workflow(flows[flow_id])].append(flow_id)
         return found
 
     def _live_children(self, run: TrackedRun, job_id: int) -> dict[Source, list[int]]:
         """Returns the live descendants of a job, grouped by (queue, task) or by workflow name."""
         tables, found = self._state.tables, defaultdict[Source, list[int]](list)
-        makers, known, counts = [job_id], {job_id}, dict[Lane, bool]()
-        for maker in makers:
-            for each in (*self._by_parent.get(maker, ()), *tables.callers.open_of(maker)):
-                if each <= maker or each in known:  # an older job cannot be its child
+        parent_ids, known, counts = [job_id], {job_id}, dict[Lane, bool]()
+        for parent_id in parent_ids:
+            for each in (*self._by_parent.get(parent_id, ()), *tables.callers.open_of(parent_id)):
+                if each <= parent_id or each in known:  # an older job cannot be its child
                     continue
                 known.add(each)
                 if (flow := self._parts.workflows.get(each)) is not None:
@@ -132,33 +136,33 @@ class ChildWaits:
                         counts[lane] = self._counts(run, lane)
                     if counts[lane]:
                         found[lane].append(each)
-                        makers.append(each)
+                        parent_ids.append(each)
         return found
 
-    def _read_live(self, run: TrackedRun, routine: RunPattern, traces: RunTraces) -> None:
+    def _read_live(self, run: TrackedRun, pattern: RunPattern, traces: RunTraces) -> None:
         tables, parts = self._state.tables, self._parts
         job = tables.jobs[run.job_id]
         living = self._live_children(run, job.id)
-        for source in routine.left_alone:
+        for source in pattern.left_alone:
             living.pop(source, None)
-        if not living and not routine.stages:
+        if not living and not pattern.stages:
             return
         own, after = parts.all[run.part], list[int]()
         if not job.attempt:
             self.waiting.add(job.id)
             after = [parts.add(Part(due_ms=max(job.run_at_ms - self._now_ms, 0), is_prompt=True))]
-            self._read_head(run, routine, after[0])
-            own.after, own.lasts_ms = self._stages(run, routine, after), routine.tail_ms
+            self._read_head(run, pattern, after[0])
+            own.after, own.lasts_ms = self._stages(run, pattern, after), pattern.tail_ms
             return
         there = {source: [*self._watch(run, source, ids)] for source, ids in living.items()}
         after = [part for some in there.values() for part in some]
         called = {*tables.callers.open_of(job.id)}
-        is_sure = routine.is_sure or all(map(called.issuperset, living.values()))
-        if routine.stages:
+        is_sure = pattern.is_sure or all(map(called.issuperset, living.values()))
+        if pattern.stages:
             self.waiting.add(job.id)
             made, idle_ms = self._progress(run, job, living, traces)
-            after += self._stages(run, routine, (), there, made, idle_ms)
-            own.lasts_ms = routine.tail_ms if after else max(routine.tail_ms - idle_ms, 0)
+            after += self._stages(run, pattern, (), there, made, idle_ms)
+            own.lasts_ms = pattern.tail_ms if after else max(pattern.tail_ms - idle_ms, 0)
             own.after = tuple(after)
         else:
             run.part = parts.add(Part((run.part, *after)))
@@ -203,22 +207,22 @@ class ChildWaits:
 
     # -- what is to come -------------------------------------------------------------------------
 
-    def _read_coming(self, run: TrackedRun, routine: RunPattern) -> None:
-        self._read_head(run, routine, run.part)
-        after = self._stages(run, routine, [run.part])
-        run.part = self._parts.add(Part(after, lasts_ms=routine.tail_ms))
+    def _read_coming(self, run: TrackedRun, pattern: RunPattern) -> None:
+        self._read_head(run, pattern, run.part)
+        after = self._stages(run, pattern, [run.part])
+        run.part = self._parts.add(Part(after, lasts_ms=pattern.tail_ms))
 
-    def _read_head(self, run: TrackedRun, routine: RunPattern, number: int) -> None:
+    def _read_head(self, run: TrackedRun, pattern: RunPattern, number: int) -> None:
         """Models the first phase of a run, before it submits a child."""
         spec, part = self._state.tables.schedules[run.name].spec, self._parts.all[number]
         kind = self._kinds.of(spec.queue, spec.name, spec.priority)
         part.lots, part.is_prompt = (
-            ((self._kinds.with_fixed_run_time(kind, _head_ms(routine)), 1),),
+            ((self._kinds.with_fixed_run_time(kind, _head_ms(pattern)), 1),),
             True,
         )
 
     def _stages(
-        self, run: TrackedRun, routine: RunPattern, head: Sequence[int],
+        self, run: TrackedRun, pattern: RunPattern, head: Sequence[int],
         there: Mapping[Source, list[int]] = {}, made: Mapping[Source, int] = {},
         idle_ms: float = 0.0,
     ) -> tuple[int, ...]:  # fmt: skip
@@ -226,9 +230,9 @@ class ChildWaits:
         last run. Returns the indexes of the tracked groups of jobs (parts) that the run waits
         for."""
         add, ends = self._parts.add, list[tuple[int, ...]]()
-        begun = [stage for stage in routine.stages if made.get(stage.source)]
+        begun = [stage for stage in pattern.stages if made.get(stage.source)]
         over = max((max(stage.after, default=-1) for stage in begun), default=-1)
-        for place, stage in enumerate(routine.stages):
+        for place, stage in enumerate(pattern.stages):
             count, own = made.get(stage.source, 0), tuple(there.get(stage.source, ()))
             left = 1 - count / stage.made if not count or _submits_gradually(stage) else 0.0
             jobs = round(stage.children.jobs * left)
@@ -238,21 +242,21 @@ class ChildWaits:
             after = tuple({part for each in stage.after for part in ends[each]})
             gap_ms = 0.0 if count else stage.gap_ms
             if not after:
-                after, gap_ms = tuple(head), gap_ms - (_head_ms(routine) if head else idle_ms)
+                after, gap_ms = tuple(head), gap_ms - (_head_ms(pattern) if head else idle_ms)
             begin = (add(Part(after, lasts_ms=max(gap_ms, 0.0), is_prompt=True)),)
             cohorts = ((self._kinds.typical_kind(*stage.lane), jobs),)
             work = add(Part(begin, cohorts, max(run.start_ms, 0.0), is_prompt=True))
             least = add(Part(begin, lasts_ms=stage.least_ms * left, is_prompt=True))
             ends.append((*own, work, least))
             self.stages.add(work)
-            self._expect(run, routine, stage)
+            self._expect(run, pattern, stage)
             run.needs = tuple({*run.needs, stage.lane[0]})
-        run.guesses += () if routine.is_sure else (IF_IT_WAITS,)
+        run.guesses += () if pattern.is_sure else (IF_IT_WAITS,)
         return tuple({*head, *(part for some in ends for part in some)})
 
-    def _expect(self, run: TrackedRun, routine: RunPattern, stage: Stage) -> None:
+    def _expect(self, run: TrackedRun, pattern: RunPattern, stage: Stage) -> None:
         child_stats = stage.children
-        first_ms = run.start_ms + child_stats.first_due_ms - routine.start_ms
+        first_ms = run.start_ms + child_stats.first_due_ms - pattern.start_ms
         count = (child_stats.last_due_ms - child_stats.first_due_ms) // STEP_MS + 1
         for step in range(count):
             self.usual.append(
@@ -260,8 +264,8 @@ class ChildWaits:
             )
 
 
-def _head_ms(routine: RunPattern) -> float:
-    return min((stage.gap_ms for stage in routine.stages if not stage.after), default=0.0)
+def _head_ms(pattern: RunPattern) -> float:
+    return min((stage.gap_ms for stage in pattern.stages if not stage.after), default=0.0)
 
 
 def _submits_gradually(stage: Stage) -> bool:
@@ -337,21 +341,21 @@ class TracedJobs:
         self.flows = defaultdict[Source, set[int]](set)
         self.jobs = defaultdict[Source, int](int)
         self.only_calls = True
-        for origin, child_stats in trace.broods.items():
+        for origin, child_stats in trace.children.items():
             if not counts(origin.lane):
                 continue
             flow = state.tables.workflows.by_id.get(origin.workflow)
-            maker = maker_of_workflow(flow) if flow is not None else 0
-            if flow is not None and maker == trace.job_id:
+            parent_id = parent_id_of_workflow(flow) if flow is not None else 0
+            if flow is not None and parent_id == trace.job_id:
                 source = source_of(flow)
                 self.flows[source].add(flow.id)
             elif origin.is_own:
                 source = origin.lane
                 self.jobs[source] += child_stats.jobs
             else:
-                if maker not in trace.others:
+                if parent_id not in trace.others:
                     self.unlinked_children[origin.lane].add(child_stats)
-                    if origin.is_deeper or maker > trace.job_id:
+                    if origin.is_deeper or parent_id > trace.job_id:
                         self.deeper.add(origin.lane)
                 continue
             self.own[source, origin.lane, origin.step].add(child_stats)
@@ -365,13 +369,15 @@ def source_of(flow: Workflow) -> Source:
     return "", flow.name
 
 
-def maker_of_workflow(flow: Workflow) -> int:
+def parent_id_of_workflow(flow: Workflow) -> int:
     """Returns the id of a workflow's parent job, or 0. A tenant's key has the tenant prefix."""
     queue = next((plan.spec.queue for plan in flow.plans if plan.has_job), "")
-    return maker_of(flow.key) or maker_of(flow.key.removeprefix(queue.partition(".")[0] + "."))
+    return parent_id_of(flow.key) or parent_id_of(
+        flow.key.removeprefix(queue.partition(".")[0] + ".")
+    )
 
 
-def routine_of(
+def run_pattern_of(
     state: State,
     traces: Sequence[RunTrace],
     counts: Callable[[Lane], bool],

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, full_text
@@ -141,7 +141,7 @@ class Keys(Rows[str, Key]):
             if row.expires_ms and row.expires_ms + kept_ms <= now_ms:
                 self.drop(row.id)
 
-    def make_room(self, new: Key) -> None:
+    def make_room(self, new: Key, level: int) -> None:
         """Delete the oldest single sign-on session keys of the new key's owner, so that the owner
         has no more than SESSIONS_MAX sessions."""
         own = [
@@ -149,7 +149,9 @@ class Keys(Rows[str, Key]):
             for row in self._rows.values()
             if row.is_session and (row.name, row.tenant) == (new.name, new.tenant)
         ]
-        for row in own[: len(own) - SESSIONS_MAX + 1]:
+        excess = len(own) - SESSIONS_MAX + 1
+        # Below level 12, a negative excess counts from the end, which keeps only ten sessions.
+        for row in own[: max(excess, 0) if level >= LEVEL_12 else excess]:
             self.drop(row.id)
 
     def is_last_admin(self, key_id: str) -> bool:
@@ -215,9 +217,9 @@ def add_key(state: State, command: AddKey, effects: Effects) -> Result:
         return Rejected.CONFLICT
     keys.forget_expired(state.now_ms)
     if command.key.is_session:
-        keys.make_room(command.key)
+        keys.make_room(command.key, state.level)
     tenant = command.key.tenant
-    if tenant and tenant not in keys.tenants and state.level >= ISOLATION:
+    if tenant and tenant not in keys.tenants and state.level >= LEVEL_12:
         if len(keys.tenants) >= tenants_max(state):
             return Rejected.TOO_MANY
     elif not keys.usage.has_room(state, tenant, 1, limit=KEYS_MAX, share=KEYS_SHARE):
@@ -287,7 +289,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="key",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(Openings, Keys),
     audited={
         OpenAccess: "ask for keys",

@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -81,7 +81,7 @@ def set_payload_key(state: State, command: SetPayloadKey, effects: Effects) -> R
     if row is None and len(table) >= tenants_max(state):
         # The empty rows of deleted tenants do not count against the limit.
         living = sum([bool(each.box) for each in table.rows()])
-        if state.level < ISOLATION or living >= tenants_max(state):
+        if state.level < LEVEL_12 or living >= tenants_max(state):
             return Rejected.FULL
     made_ms = state.now_ms if row is None else row.made_ms
     table.put(PayloadKey(command.tenant, command.box, command.is_used, made_ms))
@@ -101,7 +101,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="payload key",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(PayloadKeys,),
     audited={SetPayloadKey: "encrypt"},
     audit_view=_audit_view,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.named_resources import NamedRows, forget_named
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -147,8 +147,8 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="secret",
-    level=SHARING,
-    later={ISOLATION: (SecretBindings, BindSecret)},
+    level=LEVEL_6,
+    later={LEVEL_12: (SecretBindings, BindSecret)},
     tables=(Secrets, SecretBindings),
     audited={SetSecret: "store", BindSecret: "store"},
     audit_view=_audit_view,

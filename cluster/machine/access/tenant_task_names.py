@@ -1,7 +1,7 @@
 """Qualifies task names by tenant, so that settings for two tenants' `charge` tasks are distinct.
 
 A pause, limit or circuit breaker on the plain task name applies to all tenants. From feature level
-HOLDS on, a tenant's own setting also applies. It is stored under a name that no task can have.
+9 on, a tenant's own setting also applies. It is stored under a name that no task can have.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from cluster.machine.access.role_types import TenantName
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -25,12 +25,12 @@ TENANTS_MAX = 10_000
 TENANTS_MAX_BEFORE_ISOLATION = 1_000
 TOO_MANY_TENANTS = (
     f"A cluster holds at most {TENANTS_MAX:,} tenants ({TENANTS_MAX_BEFORE_ISOLATION:,} below "
-    f"feature level {ISOLATION}). Nothing was stored. Delete a tenant first."
+    f"feature level {LEVEL_12}). Nothing was stored. Delete a tenant first."
 )
 
 
 def tenants_max(state: State) -> int:
-    return TENANTS_MAX if state.level >= ISOLATION else TENANTS_MAX_BEFORE_ISOLATION
+    return TENANTS_MAX if state.level >= LEVEL_12 else TENANTS_MAX_BEFORE_ISOLATION
 
 
 class Tenant(Struct, array_like=True, frozen=True, gc=False):
@@ -82,7 +82,7 @@ class Tenants(Rows[str, Tenant]):
 @reduces(SetQuotas)
 def set_quotas(state: State, command: SetQuotas, effects: Effects) -> Result:
     table = state.tables.tenants
-    needs_row = not command.tenant.is_default or state.level < ISOLATION
+    needs_row = not command.tenant.is_default or state.level < LEVEL_12
     if (
         needs_row
         and len(table) >= tenants_max(state)
@@ -112,7 +112,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="tenant",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(Tenants,),
     audited={SetQuotas: "change", DropTenant: "delete"},
     reducers=("access.tenant_deletion",),

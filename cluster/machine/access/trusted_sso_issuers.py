@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
-from cluster.machine.base.feature_levels import SHARING
+from cluster.machine.base.feature_levels import LEVEL_6
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -113,7 +113,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="sign-on",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(SignOns,),
     audited={SetSignOn: "change"},
     audit_view=_audit_view,

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.alerts.table import escalations
-from cluster.machine.base.feature_levels import HOLDS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
 from cluster.machine.base.named_resources import Name, NamedRows, forget_named
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
@@ -103,8 +103,8 @@ def channels(state: State) -> Channels:
 
 RESOURCE_TYPE = ResourceType(
     name="channel",
-    level=SHARING,
-    later={HOLDS: (NoteDelivery,)},
+    level=LEVEL_6,
+    later={LEVEL_9: (NoteDelivery,)},
     tables=(Channels,),
     commands=(NoteDelivery,),
     audited={SetChannel: "change"},
@@ -113,7 +113,7 @@ RESOURCE_TYPE = ResourceType(
     of_tenants=("channel",),
     forget=forget_named(Channels),
     sealed={SetChannel: ("url", "secret", "sender", "receivers")},
-    sealed_since=ISOLATION,
+    sealed_since=LEVEL_12,
     refusals={
         Rejected.IN_USE: (
             "in_use",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import HOLDS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
 from cluster.machine.base.named_resources import Name, NamedRows
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
@@ -63,7 +63,7 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     counts its state transitions. `notified` lists the channels that were notified.
 
     `key` identifies the incident to external systems, which may serve several clusters. Incidents
-    that were reported together share a key. If `key` is empty, as it is below feature level HOLDS,
+    that were reported together share a key. If `key` is empty, as it is below feature level 9,
     the id is used instead.
     """
 
@@ -356,17 +356,17 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
             if left:
                 escalations(state).put(replace(escalation, notify=left))
         yield
-    if state.level >= ISOLATION:
+    if state.level >= LEVEL_12:
         for incident_id in state.tables.incidents.forget_closed(prefix):
             responses(state).discard(incident_id)
 
 
 RESOURCE_TYPE = ResourceType(
     name="alert",
-    level=SHARING,
+    level=LEVEL_6,
     later={
-        HOLDS: ("MoveIncident.key", "MoveIncident.notified"),
-        ISOLATION: (
+        LEVEL_9: ("MoveIncident.key", "MoveIncident.notified"),
+        LEVEL_12: (
             Escalations,
             IncidentResponses,
             SetEscalatingAlert,

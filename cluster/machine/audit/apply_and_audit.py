@@ -16,7 +16,7 @@ from cluster.machine.base.resource_type import AuditView
 from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result, Scheduled
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HOLDS, is_known
+from cluster.machine.feature_level_support import LEVEL_9, is_known
 from cluster.machine.jobs.resource_type import jobs_named
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
@@ -74,7 +74,7 @@ def note_act(state: State, command: NoteAct, effects: Effects) -> Result:
 def _write(state: State, by: str, action: str, target: str, before: bytes, after: bytes) -> int:
     """Append an audit entry and return its number."""
     evicted = state.tables.audit.add(state.now_ms, by, action, target, before, after)
-    if evicted is not None and state.level >= HOLDS:
+    if evicted is not None and state.level >= LEVEL_9:
         state.tables[AuditShares].keep(evicted)
     return state.tables.audit.last_number
 

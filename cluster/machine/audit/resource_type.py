@@ -2,13 +2,13 @@
 
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import Audit, AuditShares, NoteAct, Signed
-from cluster.machine.base.feature_levels import HOLDS, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9
 from cluster.machine.base.resource_type import ResourceType
 
 RESOURCE_TYPE = ResourceType(
     name="audit",
-    level=SHARING,
-    later={HOLDS: (AuditShares, AuditDefinitions)},
+    level=LEVEL_6,
+    later={LEVEL_9: (AuditShares, AuditDefinitions)},
     tables=(Audit, AuditShares, AuditDefinitions),
     commands=(Signed, NoteAct),
     reducers=("audit.apply_and_audit",),

@@ -1,14 +1,14 @@
-"""The names and descriptions of the feature levels. `cluster.machine.feature_level_support`
-enforces them."""
+"""The feature levels, and what each one added. `cluster.machine.feature_level_support` enforces
+them. Code compares with these constants instead of numbers, so that a search finds every use."""
 
 BASE_LEVEL = 2  # the level of a cluster that was never upgraded; every release supports it
-PROMPT, MANY, REPAIRS, SHARING, CORRECTIONS, LINES, HOLDS, RELAYS, BILLS = range(3, 12)
-ISOLATION = 12
-BROUGHT: dict[int, str] = {
+LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_11 = range(3, 12)
+LEVEL_12 = 12
+LEVEL_DESCRIPTIONS: dict[int, str] = {
     BASE_LEVEL: "jobs, workers, schedules, calendars, dead letters",
-    PROMPT: "AssignNew: assignments in the entry of the submission",
-    MANY: "AssignMany, CompleteMany: jobs and results of many workers in one command",
-    REPAIRS: (
+    LEVEL_3: "AssignNew: assignments in the entry of the submission",
+    LEVEL_4: "AssignMany, CompleteMany: jobs and results of many workers in one command",
+    LEVEL_5: (
         "a job whose worker was lost twice in a row is set aside; BeginLife: a restored "
         "cluster does not reuse the ids and versions of earlier incarnations; SetTimeBack: "
         "corrects a cluster whose time ran ahead; cron expressions with a year, #L or +; a "
@@ -16,14 +16,14 @@ BROUGHT: dict[int, str] = {
         "a schedule may name its version, and versions are not reused; pauses and size "
         "limits for queues and tasks"
     ),
-    SHARING: (
+    LEVEL_6: (
         "API keys, roles and the audit trail; job dependencies and follow-up jobs, also for "
         "runs of schedules; workflows; events; locks; circuit breakers; concurrency and rate "
         "limits; AssignRun: a run of a schedule is assigned in the entry that creates it; "
         "SubmitMixed: jobs of several priorities in one group; postponed attempts and "
         "checkpoints; alerts"
     ),
-    CORRECTIONS: (
+    LEVEL_7: (
         "a job keeps its place under a limit when its cost is corrected; the finished "
         "workflows of a deleted tenant are removed; a limit on one value of a key inherits "
         "unset options from the limit for all values; conditions on step results, and "
@@ -31,11 +31,11 @@ BROUGHT: dict[int, str] = {
         "start together get at most 64 MiB; a lost worker does not count as a job's failure "
         "if something else may have caused the loss"
     ),
-    LINES: (
+    LEVEL_8: (
         "jobs that need a lock wait in separate queues by their keys and worker "
         "requirements, so a job that cannot start does not block one that can"
     ),
-    HOLDS: (
+    LEVEL_9: (
         "a job keeps its locks and limits until its attempt has really ended; a workflow "
         "that handles a failure does not fail; workflow steps and their undo steps can have "
         "follow-up jobs; incident names are unique across clusters; NoteDelivery: records "
@@ -43,20 +43,20 @@ BROUGHT: dict[int, str] = {
         "have failed since; task settings per tenant; a share of the audit trail for each "
         "tenant"
     ),
-    RELAYS: (
+    LEVEL_10: (
         "batches from outbox relays are deduplicated for as long as needed, instead of for a "
         "day; jobs with the same unique key can wait for each other, with debouncing; "
         "check-ins of external work; hooks and rules, which start jobs from webhooks and "
         "events"
     ),
-    BILLS: (
+    LEVEL_11: (
         "attempts whose worker cannot report their slot time pay for no more slots than the "
         "worker has, also when they are cancelled; the undo of a replay waits for the undo "
         "of a later cancellation; rate limits below 40 per period catch up on late starts; "
         "the audit trail shows all options of a limit; an undo restores the queue position "
         "of jobs"
     ),
-    ISOLATION: "each tenant has a guaranteed share of every table, and its deletion leaves nothing "
+    LEVEL_12: "each tenant has a guaranteed share of every table, and its deletion leaves nothing "
     "behind; 10,000 tenants; rules, hooks, check-ins, channels and questions are encrypted; "
     "secrets bound to tasks; declared task options; events are delivered once and kept for the "
     "functions that are entitled to them; fencing tokens grow through restores; durable functions "

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -49,7 +49,7 @@ class Usage:
         owner's guaranteed share."""
         if self.total + amount <= limit:
             return True
-        return state.level >= ISOLATION and self.of_tenant(state, owner) + amount <= share
+        return state.level >= LEVEL_12 and self.of_tenant(state, owner) + amount <= share
 
     def largest(self) -> str:
         """Return the owner with the highest usage, from which a table evicts old rows."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
@@ -188,7 +188,7 @@ def _undo_abandoned(state: State, row: Caller, effects: Effects) -> None:
 def _correct(state: State, row: Function, called: Called, outcome: bytes) -> None:
     """Replace the failure record of a call that has since been retried and completed. When the
     failed caller is retried, it continues with that result."""
-    handled = records_before_last_step(row) if state.level >= ISOLATION else 0
+    handled = records_before_last_step(row) if state.level >= LEVEL_12 else 0
     records = tuple(
         replace(
             each,
@@ -258,7 +258,7 @@ def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) 
                 functions(state).close(function, wait)
     is_last = called.is_own and not _pass_on(state, row, job_id)
     job = state.mutable_job(job_id) if is_last else None
-    may_need_undo = called.undo is not None and state.level >= ISOLATION
+    may_need_undo = called.undo is not None and state.level >= LEVEL_12
     reason = f"job {row.job_id}, which called it, {why}"
     if job is not None and not begin_clean_up(state, job, reason, effects):
         if may_need_undo and job.state == lifecycle.RUNNING:
@@ -275,7 +275,7 @@ def _cancel(state: State, row: Caller, job_id: int, why: str, effects: Effects) 
 def _pass_on(state: State, row: Caller, job_id: int) -> bool:
     """Make another function that waits for this child job its owner, so that the child need not be
     cancelled. Return whether there is such a function."""
-    for other in state.tables.callers.callers_of(job_id) if state.level >= ISOLATION else ():
+    for other in state.tables.callers.callers_of(job_id) if state.level >= LEVEL_12 else ():
         function = functions(state).find(other.job_id)
         waits = function.waits if function is not None and other is not row else ()
         if other.job_id in state.tables.jobs and any(w.awaited_job == job_id for w in waits):
@@ -335,7 +335,7 @@ def _create_undos(state: State, done: list[Called], effects: Effects) -> Steps[i
 def _prepare_retry(state: State, row: Caller, undone: list[Called], last_undo: int) -> None:
     """Make a retry of this dead letter wait for the last undo of its calls. Below feature level 12,
     the function also loses all of its records."""
-    if state.level < ISOLATION:
+    if state.level < LEVEL_12:
         trim_for_retry(state, row.job_id, forgets=True)
     else:
         state.tables.callers.forget_failed(row.job_id)

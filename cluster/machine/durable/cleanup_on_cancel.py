@@ -7,7 +7,7 @@ function like the end of a wait. The job ends when the function reports that it 
 
 from __future__ import annotations
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
@@ -66,7 +66,7 @@ def must_report(state: State, job_id: int) -> bool:
     """Return whether a cancellation of this job has to wait for its worker's report. A second
     cancellation does not, unless it comes so soon that it may be a repeated request."""
     job = state.tables.jobs.row(job_id)
-    if state.level < ISOLATION or job is None or job.state != lifecycle.RUNNING:
+    if state.level < LEVEL_12 or job is None or job.state != lifecycle.RUNNING:
         return False
     stop_by_ms = job.extra.stop_by_ms if job.extra is not None else 0
     if stop_by_ms and state.now_ms >= stop_by_ms - STOP_MS + FORCE_AFTER_MS:
@@ -79,7 +79,7 @@ def may_finish(state: State, job_id: int) -> bool:
     """Return whether this job is a call with an undo that was asked to stop. Its worker must not
     interrupt it, because work that it has done would then never be undone."""
     job = state.tables.jobs.row(job_id) if len(state.tables.callers) else None
-    if state.level < ISOLATION or job is None or job.extra is None or not job.extra.stop_by_ms:
+    if state.level < LEVEL_12 or job is None or job.extra is None or not job.extra.stop_by_ms:
         return False
     callers = state.tables.callers.callers_of(job_id)
     return any(row.calls[job_id].undo is not None for row in callers)

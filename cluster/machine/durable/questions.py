@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict, SortedList
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -187,7 +187,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's ended questions. Its open ones have ended with their jobs."""
-    if state.level >= ISOLATION:
+    if state.level >= LEVEL_12:
         ended = state.tables[Questions].ended
         for row in [row for row in ended.values() if row.queue.startswith(f"{tenant}.")]:
             del ended[row.id]
@@ -196,7 +196,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="question",
-    level=RELAYS,
+    level=LEVEL_10,
     tables=(Questions,),
     commands=(TellQuestion,),
     audited={AnswerQuestion: "answer"},

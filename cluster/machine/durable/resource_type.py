@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.child_call_table import Callers
@@ -29,8 +29,8 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="function",
-    level=RELAYS,
-    later={ISOLATION: (Backlogs, AskedTopics)},
+    level=LEVEL_10,
+    later={LEVEL_12: (Backlogs, AskedTopics)},
     tables=(Functions, PastEvents, Callers, Backlogs, AskedTopics),
     commands=(AdvanceFunctions,),
     reducers=("durable.step_and_wait_reducers",),

@@ -9,7 +9,7 @@ from collections.abc import Container
 from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.command_results import DONE, PerJob, Rejected, Result
@@ -183,7 +183,7 @@ def _advance(
     """Apply one move. Return 0 if it is applied now or was applied before, else the rejection."""
     job = state.tables.jobs.row(move.job_id)
     if job is None:
-        if state.level >= ISOLATION and move.job_id in state.tables.jobs:
+        if state.level >= LEVEL_12 and move.job_id in state.tables.jobs:
             return Rejected.STALE_ATTEMPT  # It is pending in a block.
         return Rejected.FINISHED if 0 < move.job_id < state.next_job_id else Rejected.UNKNOWN_JOB
     if job.state != lifecycle.RUNNING or job.attempt != move.attempt:
@@ -198,7 +198,7 @@ def _advance(
         return Rejected.AFTER_REFUSED
     if isinstance(move, Save):  # the most common move
         code = _save(state, table, job, row, move)
-    elif isinstance(move, GiveBack) and move.record and state.level >= ISOLATION:
+    elif isinstance(move, GiveBack) and move.record and state.level >= LEVEL_12:
         code = note_unclaimed(row, job.attempt, move.record)
     elif isinstance(move, MailboxMove):
         code = delivery.apply_move(state, job, move, effects)
@@ -262,11 +262,11 @@ def _wait(state: State, job: Job, row: Function, move: Await, effects: Effects) 
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
     if fault := _check_limits(table, row, wait.size, state.level):
         return fault
-    if delivery.is_receive(wait) and state.level >= ISOLATION:
+    if delivery.is_receive(wait) and state.level >= LEVEL_12:
         table.open(row, wait)
         delivery.receive(state, row, wait, effects)
         return 0
-    if wait.events and state.level >= ISOLATION:
+    if wait.events and state.level >= LEVEL_12:
         retention.note_wait(state, wait)
         if retention.report_loss(state, row, wait):
             return Rejected.EVENTS_LOST

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import (
     BROKEN,
@@ -40,7 +40,7 @@ def has_begun(state: State, job_id: int) -> bool:
     """Return whether the job's function has begun. It then counts as running, also while it
     sleeps."""
     row = state.tables.functions.find(job_id)
-    if row is None or state.level < ISOLATION:
+    if row is None or state.level < LEVEL_12:
         return False
     return bool(row.records or row.waits or row.attempt)
 
@@ -68,7 +68,7 @@ def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
 def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> Rejected | None:
     """Return why this dead letter cannot be retried with its completed steps kept, or None."""
     row = state.tables.functions.find(job_id)
-    if row is None or state.level < ISOLATION or failed_steps == REPEAT:
+    if row is None or state.level < LEVEL_12 or failed_steps == REPEAT:
         return None
     repeats_calls = failed_steps != KEEP and row.cancellation() is None
     for record in row.records[: records_before_last_step(row)]:

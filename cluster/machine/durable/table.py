@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.durable.questions import Questions
@@ -120,7 +120,7 @@ class Functions:
         if BYTES_MAX >= 2 * total <= LARGE_BYTES_MAX:
             return True  # Every share fits while half of the room is free.
         own = self.bytes_of[row.tenant] + size
-        if level < ISOLATION or not self.large.total:
+        if level < LEVEL_12 or not self.large.total:
             return _fits(row, own, total, BYTES_MAX)
         own_large, large = self.large.by_owner.get(row.tenant, 0), self.large.total
         return _fits(row, own - own_large, total - large, BYTES_MAX) and _fits(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import RECEIVED, Function, Record, Wait
@@ -54,13 +54,13 @@ def end_wait(
 def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int]:
     """Deliver an event to the functions that wait for it, and keep it for later waits. Return the
     number of functions that received it."""
-    if state.level < RELAYS:
+    if state.level < LEVEL_10:
         return 0
     events, delivered = state.tables[PastEvents], 0
     past = PastEvent(
         event.name, events.next_number(), event.payload, state.next_job_id, event.expires_ms
     )
-    if ttl_ms and state.level >= ISOLATION:
+    if ttl_ms and state.level >= LEVEL_12:
         retention.keep(state, past)
     elif ttl_ms:
         events.put(past)
@@ -86,7 +86,7 @@ def next_event(state: State, row: Function, name: str) -> PastEvent | None:
     """Return the first kept event of this name that the function is entitled to and has not
     received."""
     number = (row.event_positions or {}).get(name, 0)
-    if state.level < ISOLATION:
+    if state.level < LEVEL_12:
         return state.tables[PastEvents].after(name, number, row.job_id)
     backlog = state.tables[Backlogs].by_name.get(name)
     return None if backlog is None else backlog.after(number, row.job_id)

@@ -11,7 +11,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.machine.access.tenant_task_names import own_task
-from cluster.machine.feature_level_support import RELAYS, SHARING
+from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import Asks, KeyRow, KeyUsage
 from cluster.machine.jobs.storage.rows import SpecRow
 from cluster.machine.limits.table import MS_NS, Limit, Subject
@@ -122,8 +122,8 @@ class _Admission:
     def __init__(self, state: State) -> None:
         self._tables = tables = state.tables
         self._now_ns = state.now_ms * MS_NS
-        self._can_stop_all = state.level >= SHARING
-        self._knows_free = state.level >= RELAYS
+        self._can_stop_all = state.level >= LEVEL_6
+        self._knows_free = state.level >= LEVEL_10
         self._has_pauses = tables.controls.holds_any
         self._keyed = tables.job_keys.jobs
         self._is_limited = len(tables.limits) > 0 or len(tables.breakers.open) > 0
@@ -220,7 +220,7 @@ class _Admission:
 
     def _record_starts(self, asked: list[Demand], begin: Sequence[int]) -> None:
         """Record these starts in the rate limiters. Under an open breaker the first job becomes the
-        probe. From level RELAYS on, a start with cost 0 is not recorded. Below that level,
+        probe. From level 10 on, a start with cost 0 is not recorded. Below that level,
         recording it raises if there is no debt, on all members alike."""
         tables = self._tables
         for limit, subject, _, cost in asked:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import same_length
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
@@ -33,7 +33,7 @@ class Checkpoint(Struct, array_like=True, omit_defaults=True, frozen=True, gc=Fa
     job_id: int
     state: bytes
     attempt: int = 0  # the attempt that saved it
-    owner: str = ""  # the tenant whose share it uses; empty below level ISOLATION
+    owner: str = ""  # the tenant whose share it uses; empty below level 12
 
 
 class SaveCheckpoints(Struct, array_like=True, frozen=True, gc=False, tag=41):
@@ -135,12 +135,12 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
         ):
             refused.append(job_id)
             continue
-        owner = prefix_owner(job.spec_row.spec.queue) if state.level >= ISOLATION else ""
+        owner = prefix_owner(job.spec_row.spec.queue) if state.level >= LEVEL_12 else ""
         if not table.put(state, Checkpoint(job_id, saved, attempt, owner)):
             refused.append(job_id)
     return Settled(refused) if refused else NONE_REFUSED
 
 
 RESOURCE_TYPE = ResourceType(
-    name="checkpoint", level=SHARING, tables=(Checkpoints,), commands=(SaveCheckpoints,)
+    name="checkpoint", level=LEVEL_6, tables=(Checkpoints,), commands=(SaveCheckpoints,)
 )

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.machine.commands import JobGroup
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
 from cluster.machine.jobs.storage import operations
@@ -143,7 +143,7 @@ def extra_of(job: JobEntry) -> JobExtra:
 def cancel_one(state: State, job: Job, reason: str, effects: Effects) -> None:
     """Cancel a job immediately, even if it is running. A late report is refused as stale."""
     after = CANCEL[job.state]
-    if job.state == lifecycle.RUNNING and state.level >= HOLDS:
+    if job.state == lifecycle.RUNNING and state.level >= LEVEL_9:
         state.totals.cancelled += 1
         cancel_running(state, job, reason, effects)
         return

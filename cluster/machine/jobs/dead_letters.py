@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.yielding_generators import in_steps
@@ -42,7 +42,7 @@ from cluster.machine.jobs.storage.snapshot_columns import (
 )
 from cluster.machine.mailboxes.table import retire as retire_mailbox
 from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
-from cluster.machine.time.correct_one_timestamp import is_named, set_extra_back
+from cluster.machine.time.correct_one_timestamp import is_user_chosen, set_extra_back
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
 from cluster.schedule_timing_types import Count, Id, Ms
 
@@ -341,7 +341,7 @@ def revive(
         if job.extra.schedule_id:
             tables.add_run(job.extra.schedule_id, job.id)
     tables.jobs.add_restored(job)
-    key = job.extra.unique_key if job.extra is not None and state.level >= RELAYS else ""
+    key = job.extra.unique_key if job.extra is not None and state.level >= LEVEL_10 else ""
     stopping = tables.stopping.last_of_key(key, state.next_job_id) if key else 0
     if tables.dependents.wait_again(job.id, command.run_at_ms, stopping):
         job.state = REPLAY_LATER[job.state]
@@ -379,7 +379,11 @@ def _new_expiry(state: State, job: Job, run_at_ms: int) -> int:
     expires_at_ms = job.extra.expires_at_ms if job.extra is not None else 0
     if not state.has_holds or expires_at_ms <= run_at_ms:
         return 0
-    return expires_at_ms if is_named(expires_at_ms) else run_at_ms + expires_at_ms - job.run_at_ms
+    return (
+        expires_at_ms
+        if is_user_chosen(expires_at_ms)
+        else run_at_ms + expires_at_ms - job.run_at_ms
+    )
 
 
 def _extra_without_limits(extra: JobExtra) -> JobExtra:

@@ -11,7 +11,7 @@ import msgspec
 
 from cluster.machine.base.yielding_generators import Steps, at_once
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import LINES
+from cluster.machine.feature_level_support import LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_suspect
 from cluster.machine.jobs.lock_queues import APART, Turn
@@ -118,7 +118,7 @@ def _split_lanes(state: State, changed: dict[str, None], effects: Effects) -> St
 def _lane_suffix(state: State, job: Job) -> str:
     """Return the suffix that gives a job a separate wait queue, or "". It reflects what may block
     this job in particular: its keys, its worker requirements or quarantine."""
-    if state.level < LINES:
+    if state.level < LEVEL_8:
         return ""
     if is_suspect(job):  # it runs in quarantine
         return f"{APART}suspect {job.id % KEYED_LANES}"
@@ -147,7 +147,7 @@ def _update_queue_heads(state: State, names: Iterable[str], effects: Effects) ->
                 state.make_ready(job, WAKE[job.state], effects)
             else:
                 continue
-            if state.level >= LINES and len(wants := lock_queues.by_job[job_id].wants) > 1:
+            if state.level >= LEVEL_8 and len(wants := lock_queues.by_job[job_id].wants) > 1:
                 left += wants  # jobs of its other locks may be affected
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import BILLS, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_11
 from cluster.machine.workers.attempt_cost import Spent, Use
 
 if TYPE_CHECKING:
@@ -75,21 +75,21 @@ def slots_shared(state: State, worker: WorkerRow) -> dict[int, int]:
 
     If the worker had more attempts than slots, concurrent attempts are assumed to have shared the
     slots equally. The result maps each start time to milliseconds without a slot, and is empty if
-    each attempt had its own. From level BILLS on, it is computed once per batch and includes
+    each attempt had its own. From level 11 on, it is computed once per batch and includes
     cancelled attempts that are still stopping.
     """
     if (known := state.slotless_ms.get(worker.id)) is not None:
         return known
     slots, tables = worker.spec.slots, state.tables
     ids, stopping = worker.running, dict[int, int]()
-    if state.level >= BILLS:
+    if state.level >= LEVEL_11:
         stopping = tables.stopping.at_worker(worker.id)
     shared: dict[int, int] = {}
     if len(ids) + len(stopping) > slots and worker.id in tables.workers.rates:
         jobs = [job for job in map(tables.jobs.row, ids) if job is not None]
         jobs += [tables.stopping.by_job[job_id].letter.job for job_id in stopping]
         shared = _slotless_ms(Counter(job.started_ms for job in jobs), slots, state.now_ms)
-    if state.level >= BILLS:
+    if state.level >= LEVEL_11:
         state.slotless_ms[worker.id] = shared
     return shared
 
@@ -107,7 +107,7 @@ def _slotless_ms(began: Counter[int], slots: int, now_ms: int) -> dict[int, int]
 
 def record_slotless_time(state: State, job: Job, slotless_ms: int) -> None:
     """Record estimated time without a slot as if the worker had reported it."""
-    if state.level >= RELAYS:
+    if state.level >= LEVEL_10:
         spending = state.tables.spending
         uses = spending.of(job.id).uses
         reported = uses[-1] if uses and uses[-1].attempt == job.attempt else Use(job.attempt)
@@ -122,11 +122,11 @@ def charge_failed_attempt(
     """Charge a job for an attempt that ends without success. `is_reported` says whether the worker
     reported the end."""
     rate = state.tables.workers.rates.get(job.worker_id)
-    if rate is not None and state.level >= RELAYS:
+    if rate is not None and state.level >= LEVEL_10:
         worker = None if is_reported else state.tables.workers.get(job.worker_id)
         if (
             worker is not None
-            and state.level >= BILLS
+            and state.level >= LEVEL_11
             and (without_ms := slots_shared(state, worker).get(job.started_ms))
         ):
             record_slotless_time(state, job, without_ms)

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from cluster.machine.base.feature_levels import (
     BASE_LEVEL,
-    HOLDS,
-    ISOLATION,
-    MANY,
-    PROMPT,
-    RELAYS,
-    SHARING,
+    LEVEL_3,
+    LEVEL_4,
+    LEVEL_6,
+    LEVEL_9,
+    LEVEL_10,
+    LEVEL_12,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -78,7 +78,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     a new tenant of that name an old job in place of a new one."""
     yield from forget_relays(state, tenant, effects)
     tables, prefix = state.tables, f"{tenant}."
-    if state.level < ISOLATION or tables.idle_queues is None:
+    if state.level < LEVEL_12 or tables.idle_queues is None:
         return
     for name in [name for name in tables.idle_queues if name.startswith(prefix)]:
         del tables.idle_queues[name], tables.queues[name]
@@ -93,15 +93,15 @@ RESOURCE_TYPE = ResourceType(
     name="job",
     level=BASE_LEVEL,
     later={
-        PROMPT: (AssignNew,),
-        MANY: (AssignMany, CompleteMany),
-        SHARING: (
+        LEVEL_3: (AssignNew,),
+        LEVEL_4: (AssignMany, CompleteMany),
+        LEVEL_6: (
             *(SubmitLinked, SubmitMixed, KeyJobs, KeyColumns, AssignNext, AssignRun, PostponeJobs),
             *(FailByOutage, ChangeJob, CorrectCost),
             *(DependentTable, CallbackTable, JobKeys, LockQueues),
         ),
-        HOLDS: (StoppingJobs,),
-        RELAYS: (
+        LEVEL_9: (StoppingJobs,),
+        LEVEL_10: (
             *(Relays, HoldJobs, RemakeJobs, ExpireOfRelease),
             *("RetryJobs.keeps", "RetryJobs.release"),
             *("CancelJobs.undo_id", "RetryJobs.undo_id", "PurgeDead.undo_id"),
@@ -109,7 +109,7 @@ RESOURCE_TYPE = ResourceType(
             *(JobNotes, NoteJobs, "ChangeJob.notes", "Needs.notes"),
             *(Spending, MeasureJobs),
         ),
-        ISOLATION: (SubmitDated, RetryFunctions, AssignSubmitted),
+        LEVEL_12: (SubmitDated, RetryFunctions, AssignSubmitted),
     },
     tables=(
         *(DeadLetters, DependentTable, CallbackTable, JobKeys, LockQueues, StoppingJobs, Relays),

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import all_tasks, audited_name, own_task
-from cluster.machine.base.feature_levels import ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import Usage, full_text
@@ -95,7 +95,7 @@ class Breakers(Rows[Subject, Breaker]):
         if self.usage.has_room(state, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
             return True
         own = self._of_owner.get(subject.owner, {})
-        oldest = next(iter(own if state.level >= ISOLATION else self._rows), None)
+        oldest = next(iter(own if state.level >= LEVEL_12 else self._rows), None)
         if oldest is None or oldest in self.open:
             return False
         self.drop(oldest)
@@ -270,7 +270,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="breaker",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(Breakers,),
     audited={SetBreaker: "change"},
     audit_view=_audit_view,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.feature_levels import SHARING
+from cluster.machine.base.feature_levels import LEVEL_6
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.limits.table import (
     DEBT_MAX_NS,
@@ -47,7 +47,7 @@ class Owed(Struct, array_like=True, frozen=True, gc=False):
     started_ms: Ms = 0
     interval_ns: Ns = 0
     tolerance_ns: Ns = 0
-    early_ns: Ns = 0  # this and the next field exist from level BILLS on
+    early_ns: Ns = 0  # this and the next field exist from level 11 on
     recent: tuple[Ms, ...] = ()
 
 
@@ -114,7 +114,7 @@ class Starts:
 
     def __init__(self) -> None:
         self._debts: OrderedDict[Subject, Debt] = OrderedDict()
-        self.makes_up = False  # whether late starts are caught up, from level BILLS on
+        self.makes_up = False  # whether late starts are caught up, from level 11 on
 
     def __len__(self) -> int:
         return len(self._debts)
@@ -191,4 +191,4 @@ class Starts:
         assert all(debt.free_ns > 0 for debt in self._debts.values()), "a rate limiter has no time"
 
 
-RESOURCE_TYPE = ResourceType(name="start", level=SHARING, tables=(Starts,))
+RESOURCE_TYPE = ResourceType(name="start", level=LEVEL_6, tables=(Starts,))

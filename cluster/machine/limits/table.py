@@ -17,7 +17,7 @@ from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import OF_TENANT, all_tasks, audited_name, task_owner
-from cluster.machine.base.feature_levels import BILLS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.sorted_dict import Ordered
@@ -231,9 +231,9 @@ class Limits(Rows[Subject, Limit]):
         self.tenants: dict[str, Limit] = {}
         self.keys: Counter[str] = Counter()  # the number of limits on each key
         self.own_tasks: dict[str, Limit] = {}  # limits on tasks of one tenant
-        self.knows_tenants = True  # False before HOLDS
+        self.knows_tenants = True  # False before LEVEL_9
         self._each: dict[str, Limit] = {}  # each key's limit for all values
-        # Whether a value's own limit inherits from the limit for all values (from CORRECTIONS on).
+        # Whether a value's own limit inherits from the limit for all values (from LEVEL_7 on).
         self.fills_in = False
         self._filled_in: dict[Subject, Limit] = {}  # cache for `of_key`
         # Each key's concurrency limit per value, or 0 if some value has a limit of its own.
@@ -339,7 +339,7 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     table = state.tables.limits
     old = table.find(Subject(command.kind, command.name, command.value))
     # A tenant cannot keep an admin from setting its quotas by filling the table itself.
-    is_quota = command.kind == "tenant" and state.level >= ISOLATION
+    is_quota = command.kind == "tenant" and state.level >= LEVEL_12
     if (
         old.is_default
         and not is_quota
@@ -379,7 +379,7 @@ def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
     shown = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
     if row.breaker:
         shown["breaker"] = row.breaker
-    if state.level >= BILLS:
+    if state.level >= LEVEL_11:
         shown |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
     name = audited_name(state, " ".join(subject).strip())
     return f"limit of {name}", None if row.is_default else shown
@@ -401,7 +401,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="limit",
-    level=SHARING,
+    level=LEVEL_6,
     tables=(Limits,),
     audited={SetLimit: "change"},
     audit_view=_audit_view,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.base.yielding_generators import at_once
@@ -111,7 +111,7 @@ def take(state: State, job_id: int, topics: Container[str]) -> Message | None:
 
 def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> Rejected | int:
     """Apply a mailbox move and return 0, or the rejection. These moves are idempotent."""
-    if state.level < ISOLATION:
+    if state.level < LEVEL_12:
         return Rejected.UNDECODABLE
     if isinstance(move, Reply):
         return _reply(state, job, move, effects)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import EventName, Text
@@ -54,7 +54,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 
 RESOURCE_TYPE = ResourceType(
     name="mailbox",
-    level=ISOLATION,
+    level=LEVEL_12,
     tables=(Mailboxes,),
     commands=(SendMessage,),
     reducers=("mailboxes.delivery",),

@@ -5,7 +5,7 @@ The leader computes the fire times. `fire_and_replan.py` applies the launches.
 
 from __future__ import annotations
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Fired, Rejected, Result, Scheduled, Versioned
 from cluster.machine.commands import (
@@ -17,7 +17,7 @@ from cluster.machine.commands import (
     TriggerSchedule,
 )
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import REPAIRS, SHARING
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_6
 from cluster.machine.schedules import run_option_and_workflow_tables as links
 from cluster.machine.schedules.commands import (
     NoteOmissions,
@@ -91,7 +91,7 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         state.needs_replan[schedule_id] = (
             None  # The next occurrence was computed with a wrong clock.
         )
-    if state.level < REPAIRS:
+    if state.level < LEVEL_5:
         return Scheduled(schedule_id)
     return Versioned(schedule_id, row.version)
 
@@ -111,7 +111,7 @@ def _put_refusal(state: State, command: PutSchedule, old: ScheduleRow | None) ->
         nominal_ms = command.next_nominal_ms
         if (nominal_ms or command.next_fire_ms) <= _floor_ms(state, old, nominal_ms):
             return Rejected.STALE_FIRE
-    if old is not None and state.level >= REPAIRS and _was_replanned(old, command):
+    if old is not None and state.level >= LEVEL_5 and _was_replanned(old, command):
         return Rejected.STALE_FIRE
     return None
 
@@ -131,7 +131,7 @@ def _floor_ms(state: State, row: ScheduleRow, nominal_ms: int) -> int:
     The first release had no nominal times and could plan an occurrence that was already launched.
     For its commands, only the occurrences that are waiting must not be duplicated.
     """
-    if nominal_ms or state.level >= SHARING:
+    if nominal_ms or state.level >= LEVEL_6:
         return row.accounted_ms
     waiting = row.waiting
     lines = (waiting.late, waiting.buffer) if waiting is not None else ()
@@ -239,7 +239,7 @@ def pause_schedule(state: State, command: PauseSchedule, effects: Effects) -> Re
     row = _expected_row(state, command)
     if isinstance(row, Rejected):
         return row
-    if row.paused and row.note == command.note and state.level >= ISOLATION:
+    if row.paused and row.note == command.note and state.level >= LEVEL_12:
         return DONE  # a repeated request
     unplan(state, row)
     row.paused, row.note = True, command.note

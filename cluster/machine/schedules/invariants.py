@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.base.column_validation import is_increasing
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.schedules.backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.schedules.definition_reducers import MANUAL_MAX
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up
@@ -66,7 +66,7 @@ def _check_plan(state: State, row: ScheduleRow) -> None:
     )
     is_due = row.id in state.due_schedules
     assert is_due == (is_planned and row.timer is None), f"{name}: wrong entry in the due set"
-    is_of_old = state.level < SHARING  # Older levels let a definition precede the last run.
+    is_of_old = state.level < LEVEL_6  # Older levels let a definition precede the last run.
     assert row.last_nominal_ms <= row.accounted_ms or not row.last_nominal_ms or is_of_old, (
         f"{name}: the last run is after accounted_ms"
     )

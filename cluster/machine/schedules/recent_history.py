@@ -11,7 +11,7 @@ from array import array
 from collections.abc import Iterator, Sequence
 
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
@@ -54,7 +54,7 @@ def record(
     if kind in OMISSIONS:
         row.skipped_count += count
         _count_missed(state, reason, count)
-    _remember(row, event, keeps_catchup=state.level >= REPAIRS)
+    _remember(row, event, keeps_catchup=state.level >= LEVEL_5)
 
 
 def _count_missed(state: State, reason: str, count: int) -> None:

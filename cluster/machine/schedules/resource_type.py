@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import to_builtins
 
-from cluster.machine.base.feature_levels import BASE_LEVEL, ISOLATION, RELAYS, REPAIRS, SHARING
+from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_5, LEVEL_6, LEVEL_10, LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import (
@@ -63,15 +63,15 @@ RESOURCE_TYPE = ResourceType(
     name="schedule",
     level=BASE_LEVEL,
     later={
-        REPAIRS: (
+        LEVEL_5: (
             "PauseSchedule.expected_version",
             "ResumeSchedule.expected_version",
             "TriggerSchedule.expected_version",
             "DeleteSchedule.expected_version",
         ),
-        SHARING: (ScheduleLinkTable, PutLinkedSchedule),
-        RELAYS: ("DeleteSchedule.undo_id",),
-        ISOLATION: (
+        LEVEL_6: (ScheduleLinkTable, PutLinkedSchedule),
+        LEVEL_10: ("DeleteSchedule.undo_id",),
+        LEVEL_12: (
             *(ScheduleOmissionTable, PutOpenSchedule, NoteOmissions),
             *(ScheduleWorkflowTable, RunIndex, PutPipelineSchedule, FireDatedSchedule),
             *(TriggerDatedSchedule, StartDatedBackfill, CancelBackfill),

@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from cluster.machine.base.feature_levels import HOLDS
+from cluster.machine.base.feature_levels import LEVEL_9
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
@@ -67,7 +67,7 @@ def run_ended(state: State, schedule_id: str, run_id: int, outcome: int, nominal
     row = state.tables.schedules.get(schedule_id)
     if row is None:
         return
-    keeps_success = state.level >= HOLDS
+    keeps_success = state.level >= LEVEL_9
     note_outcome(row, run_id, outcome, nominal_ms, state.now_ms, keeps_success=keeps_success)
     if schedule_id in state.tables.run_index.by_id:
         _index(state, schedule_id, run_id, outcome, nominal_ms)

@@ -16,18 +16,18 @@ if TYPE_CHECKING:
 SECOND_MS = 1_000
 
 
-def is_named(at_ms: int) -> bool:
+def is_user_chosen(at_ms: int) -> bool:
     """Guess whether a timestamp is an absolute time that a user chose, which is assumed for whole
     seconds. One delay in a thousand also ends on a whole second; that job runs late rather than
     early."""
     return at_ms % SECOND_MS == 0
 
 
-def unnamed(at_ms: int) -> int:
-    """Add a millisecond to a computed timestamp that falls on a whole second, so that `is_named`
-    does not take it for an absolute time that a user chose. A job that waits for other jobs then
-    gets its full timeout when its turn comes."""
-    return at_ms + 1 if at_ms and is_named(at_ms) else at_ms
+def mark_as_computed(at_ms: int) -> int:
+    """Add a millisecond to a computed timestamp that falls on a whole second, so that
+    `is_user_chosen` is false for it. A job that waits for other jobs then gets its full timeout
+    when its turn comes."""
+    return at_ms + 1 if at_ms and is_user_chosen(at_ms) else at_ms
 
 
 class Shift(NamedTuple):
@@ -54,7 +54,7 @@ class Shift(NamedTuple):
 
 
 def set_extra_back(extra: JobExtra, created_ms: int, waits_since_ms: int, shift: Shift) -> None:
-    if not is_named(extra.expires_at_ms):
+    if not is_user_chosen(extra.expires_at_ms):
         extra.expires_at_ms = shift.due(extra.expires_at_ms, waits_since_ms)
     extra.deadline_ms = shift.due(extra.deadline_ms, created_ms)
     extra.stop_by_ms = shift.due(extra.stop_by_ms, shift.from_ms)

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import SetTimeBack
@@ -32,7 +32,7 @@ from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shi
 from cluster.machine.schedules.run_outcome_tracking import nominal_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, ScheduleRow, nominals
-from cluster.machine.time.correct_one_timestamp import Shift, is_named, set_extra_back
+from cluster.machine.time.correct_one_timestamp import Shift, is_user_chosen, set_extra_back
 from cluster.machine.time.forward_jump_records import (
     LEAP_MS,
     intervals_without_jumps,
@@ -67,7 +67,7 @@ def set_back(state: State, to_ms: int) -> None:
     state.now_ms = to_ms
     state.setbacks += 1
     timers = TimerWheelBuilder(state)
-    if state.level >= RELAYS:
+    if state.level >= LEVEL_10:
         _set_links_back(state, shift)
     for entry in state.tables.jobs.entries():
         _set_job_back(state, entry, shift)
@@ -94,7 +94,7 @@ def due_time_correction(entry: JobEntry, shift: Shift) -> DueTimeCorrection:
     decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
     if entry.state == lifecycle.READY:
         return DueTimeCorrection(not decided_at_wrong_time, False)
-    keeps = entry.state == lifecycle.SCHEDULED and is_named(entry.run_at_ms)
+    keeps = entry.state == lifecycle.SCHEDULED and is_user_chosen(entry.run_at_ms)
     return DueTimeCorrection(False, decided_at_wrong_time and not keeps)
 
 
@@ -138,7 +138,7 @@ def _set_links_back(state: State, shift: Shift) -> None:
     for row in [row for row in table.rows() if row.run_at_ms > shift.to_ms]:
         ids = range(row.first, row.first + row.count)
         job = next((live[job_id] for job_id in ids if job_id in live), None)
-        if job is not None and not is_named(row.run_at_ms):
+        if job is not None and not is_user_chosen(row.run_at_ms):
             table.put(replace(row, run_at_ms=shift.due(row.run_at_ms, job.created_ms)))
 
 
@@ -287,7 +287,7 @@ def _anchored(plan: Plan, shift: Shift) -> Plan:
     def moved(triggers: tuple[Trigger, ...]) -> tuple[Trigger, ...]:
         return tuple(
             each
-            if is_named(each.anchor_ms)
+            if is_user_chosen(each.anchor_ms)
             else replace(each, anchor_ms=shift.correct_past(each.anchor_ms))
             for each in triggers
         )

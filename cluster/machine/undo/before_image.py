@@ -13,7 +13,7 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import BILLS
+from cluster.machine.base.feature_levels import LEVEL_11
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.step_journal import Function, encode_with_values
 from cluster.machine.jobs.checkpoints import Checkpoint
@@ -41,8 +41,8 @@ class BeforeImage(Struct, array_like=True, gc=False):
     * `steps`: the workflow id and step index of each job that was a step.
     * `callers`: the functions whose completed calls are compensated on cancellation.
     * `marks`: the checksums of replayed jobs; see `mark`.
-    * `spent`: the budget spending of dead letters, from level BILLS on.
-    * `called`: the jobs that a function's call created, from level BILLS on.
+    * `spent`: the budget spending of dead letters, from level 11 on.
+    * `called`: the jobs that a function's call created, from level 11 on.
     """
 
     letters: DeadColumns
@@ -155,7 +155,7 @@ def before_image_of(
     own = {letter.job.id for letter in letters}
     if have_side_data(tables, own):
         _add_needs(state, letters, found)
-    if state.level >= BILLS and has_any(tables.spending, own):
+    if state.level >= LEVEL_11 and has_any(tables.spending, own):
         # A cancelled job's spending moves to the history, and would count twice if restored.
         paid = [job_id for job_id in sorted(own) if job_id in tables.spending]
         found.spent = {job_id: tables.spending[job_id] for job_id in paid if job_id in tables.dead}
@@ -195,7 +195,7 @@ def _add_links(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> 
                 callbacks[watcher.id] = tables.callbacks.get(watcher.id)
             elif watcher.kind == WORKFLOWS:
                 found.steps[job_id] = watcher.id, watcher.place
-            elif watcher.kind == CALLS and state.level >= BILLS:
+            elif watcher.kind == CALLS and state.level >= LEVEL_11:
                 is_own = tables.callers.get(watcher.id).calls[job_id].is_own
                 found.called += [job_id] if is_own and job_id in tables.jobs else []
         caller = tables.callers.find(job_id)
@@ -206,5 +206,5 @@ def _add_links(state: State, letters: Sequence[DeadJob], found: BeforeImage) -> 
 
 
 def restored_due_ms(state: State, was_ms: int) -> int:
-    """Return a restored job's due time. From level BILLS on it keeps its place in the queue."""
-    return was_ms if state.level >= BILLS else max(was_ms, state.now_ms)
+    """Return a restored job's due time. From level 11 on it keeps its place in the queue."""
+    return was_ms if state.level >= LEVEL_11 else max(was_ms, state.now_ms)

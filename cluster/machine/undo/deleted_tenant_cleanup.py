@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import Rejected
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.before_image import queues_in
@@ -44,7 +44,7 @@ def forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]
     for entry in [entry for entry in log.entries.values() if entry.tenant == tenant]:
         log.drop(entry.id)
         yield
-    if state.level >= ISOLATION:
+    if state.level >= LEVEL_12:
         yield from remove_queues(log, (f"{tenant}.",))
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import BILLS
+from cluster.machine.base.feature_levels import LEVEL_11
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import Numbered, Rejected, Result, Undone
 from cluster.machine.durable.step_journal import BROKEN
@@ -32,7 +32,7 @@ from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.per_job_cost_totals import with_spent
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
-from cluster.machine.time.correct_one_timestamp import is_named, unnamed
+from cluster.machine.time.correct_one_timestamp import is_user_chosen, mark_as_computed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
 from cluster.machine.undo.before_image import SKIPPED, BeforeImage, mark, restored_due_ms
 from cluster.machine.undo.deleted_schedules import return_schedule
@@ -100,7 +100,7 @@ def _restore_page(
     log = state.tables[UndoLog]
     side_data = SideData.of(state, page, before_image, command.completed)
     letters = sorted(before_image.jobs(), key=lambda letter: letter.job.id)
-    if _RESTORERS[page.kind] is _revert_replay and state.level >= BILLS:
+    if _RESTORERS[page.kind] is _revert_replay and state.level >= LEVEL_11:
         gone = {letter.job.id for letter in letters if letter.job.id not in state.tables.jobs}
         if gone:
             side_data.cancelled.update((yield from log.cancelled(gone)))
@@ -227,7 +227,7 @@ def _due_since_ms(state: State, job: Job, gone_ms: int) -> int:
     """Return the time since which a restored job counts as due. The queue timeout is derived from
     this time and the expiry, so both move together."""
     due_ms, extra = job.run_at_ms, job.extra
-    if extra is not None and extra.expires_at_ms and not is_named(extra.expires_at_ms):
+    if extra is not None and extra.expires_at_ms and not is_user_chosen(extra.expires_at_ms):
         due_ms = state.now_ms if job.state == lifecycle.RUNNING else due_ms + gone_ms
     return min(due_ms, state.now_ms)
 
@@ -254,9 +254,9 @@ def _restore_timers(state: State, job: Job, extra: JobExtra, gone_ms: int) -> No
     the job was cancelled, but an expiry that was given as a timestamp stays."""
     extra.stop_by_ms = 0
     expires_ms, has_begun = extra.expires_at_ms, job.state == lifecycle.RUNNING
-    if expires_ms and not is_named(expires_ms):
+    if expires_ms and not is_user_chosen(expires_ms):
         waits_since_ms = state.now_ms - job.run_at_ms if has_begun else gone_ms
-        expires_ms = unnamed(max(expires_ms + waits_since_ms, state.now_ms + 1))
+        expires_ms = mark_as_computed(max(expires_ms + waits_since_ms, state.now_ms + 1))
         extra.expires_at_ms = expires_ms
     if expires_ms > state.now_ms:
         extra.expire_timer = state.timers.add(expires_ms, EXPIRE, [job.id])
@@ -420,7 +420,7 @@ class SideData(NamedTuple):
     def of(
         cls, state: State, page: UndoPage, before_image: BeforeImage, completed: list[int]
     ) -> SideData:
-        is_cancellation = page.kind == "cancelled" and state.level >= BILLS
+        is_cancellation = page.kind == "cancelled" and state.level >= LEVEL_11
         since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_cancellation else None
         waits = {
             i: row for row in before_image.waits for i in range(row.first, row.first + row.count)
@@ -480,7 +480,7 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Re
         expires_ms = extra.expires_at_ms
         if (
             job.state != lifecycle.RUNNING
-            and is_named(expires_ms)
+            and is_user_chosen(expires_ms)
             and 0 < expires_ms <= state.now_ms
         ):
             return Rejected.ENDED

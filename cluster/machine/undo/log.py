@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.snapshot_record_splitting import lists_by_weight
 from cluster.machine.base.tenant_table_shares import Usage
 from cluster.machine.jobs import lifecycle
@@ -146,7 +146,7 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
 def _parts(state: State, letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
     """Split jobs into pages by size, so that large ones do not block the event loop for long."""
     functions = state.tables.functions
-    if state.level < ISOLATION or not functions.large.total:
+    if state.level < LEVEL_12 or not functions.large.total:
         return lists_by_weight(letters, letter_weight, PAGE_BYTES)
 
     def weight(some: list[DeadJob]) -> int:
@@ -209,7 +209,7 @@ class UndoLog:
     def open(self, state: State, entry: UndoEntry) -> None:
         """Add an entry. If there are too many, the tenant that has the most loses its oldest."""
         if len(self.entries) >= ENTRIES_MAX:
-            tenant = self._counts.largest() if state.level >= ISOLATION else None
+            tenant = self._counts.largest() if state.level >= LEVEL_12 else None
             self.drop(next(old.id for old in self.entries.values() if tenant in (None, old.tenant)))
         self.entries[entry.id] = entry
         self._counts.add(entry.tenant)
@@ -241,7 +241,7 @@ class UndoLog:
         into the undo log, and count its jobs as lost if so. Encoding it first would read gigabytes
         from disk when thousands of functions are cancelled."""
         entry = self.entries.get(self.writes_to)
-        if state.level < ISOLATION or not before_image.functions:
+        if state.level < LEVEL_12 or not before_image.functions:
             return False
         if entry is not None:
             size = sum([len(each.value) for row in before_image.functions for each in row.records])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.undo.deleted_tenant_cleanup import forget_tenant
@@ -25,7 +25,7 @@ def _audit_view(state: State, command: Undo) -> tuple[str, Any]:
 
 RESOURCE_TYPE = ResourceType(
     name="undo",
-    level=RELAYS,
+    level=LEVEL_10,
     tables=(UndoLog,),
     commands=(BeginUndo,),
     audited={Undo: "undo"},

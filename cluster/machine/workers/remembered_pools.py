@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.shared_value_types import WorkerSpec
@@ -60,7 +60,7 @@ class PastPools(Rows[PoolKey, PastPool]):
         first. Each tenant keeps a few, however many tenants there are."""
         if len(self._rows) <= PAST_MAX:
             return
-        if state.level < ISOLATION:
+        if state.level < LEVEL_12:
             del self._rows[next(iter(self._rows))]
             return
         tenants, of_tenant = state.tables.keys.tenants, dict[str, list[PoolKey]]()
@@ -90,6 +90,6 @@ def have_served(state: State, queue: str, name: str) -> bool:
 
 def remember(state: State, spec: WorkerSpec) -> None:
     """Record the pool of a worker that has left."""
-    if state.level >= RELAYS:
+    if state.level >= LEVEL_10:
         state.tables[PastPools].put(PastPool(spec, state.now_ms))
         state.tables[PastPools].make_room(state)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import BASE_LEVEL, CORRECTIONS, RELAYS
+from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Registered, Rejected, Result
@@ -342,7 +342,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 RESOURCE_TYPE = ResourceType(
     name="worker",
     level=BASE_LEVEL,
-    later={CORRECTIONS: ("RemoveWorker.is_shared",), RELAYS: (PastPools,)},
+    later={LEVEL_7: ("RemoveWorker.is_shared",), LEVEL_10: (PastPools,)},
     tables=(Workers, PastPools),
     commands=(RegisterWorker, UpdateWorker),
     audited={DrainWorker: "drain", RemoveWorker: "remove"},

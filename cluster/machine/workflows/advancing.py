@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import forget_dead
 from cluster.machine.jobs.ending.outcome_json_for_dependents import (
@@ -120,15 +120,15 @@ def leave_queue(state: State, flow: Workflow) -> None:
 
 
 def _advance(state: State, flow: Workflow, effects: Effects, moved: int | None) -> Steps[None]:
-    room = GIVEN_BYTES_MAX if state.level >= CORRECTIONS else UNBOUNDED
+    room = GIVEN_BYTES_MAX if state.level >= LEVEL_7 else UNBOUNDED
     graph = state.tables.workflows.graphs[flow.id]
-    if moved is None or flow.unjudged or flow.cancelled is not None or state.level < CORRECTIONS:
+    if moved is None or flow.unjudged or flow.cancelled is not None or state.level < LEVEL_7:
         flow.unjudged = False
         for place in range(len(flow.steps)):
             room -= yield from _advance_step(state, flow, place, room, effects)
     else:
         room -= yield from _follow(state, flow, moved, room, effects)
-    may_skip = state.level >= HOLDS
+    may_skip = state.level >= LEVEL_9
     while may_skip and graph.waits:
         may_skip, needed = False, set[int]()
         for place in graph.waits:
@@ -136,7 +136,7 @@ def _advance(state: State, flow: Workflow, effects: Effects, moved: int | None) 
                 end_step(state, flow, place, lifecycle.SKIPPED, NOT_NEEDED)
                 room -= yield from _follow(state, flow, place, room, effects)
                 # That may have ended an included workflow, against which an earlier wait raced.
-                may_skip = state.level >= ISOLATION
+                may_skip = state.level >= LEVEL_12
     _close(state, flow, effects)
 
 
@@ -161,7 +161,7 @@ def _advance_step(
     """Start, skip, fail or cancel a step if its state calls for it. Return the payload bytes of its
     new jobs. `room` is the remaining byte budget."""
     plan, step = flow.plans[place], flow.steps[place]
-    is_late = state.level >= HOLDS and _is_too_late(flow, plan, state.now_ms)
+    is_late = state.level >= LEVEL_9 and _is_too_late(flow, plan, state.now_ms)
     if step.state == RUNNING and (flow.cancelled is not None or is_late):
         if plan.is_group:
             if not step.open:  # The workflow was paused.
@@ -174,7 +174,7 @@ def _advance_step(
         end_step(state, flow, place, lifecycle.CANCELLED, flow.cancelled)
         return 0
     try:
-        if state.level >= HOLDS:
+        if state.level >= LEVEL_9:
             graph = state.tables.workflows.graphs[flow.id]
             verdict, cause = judge_with_nesting(state.level, flow, graph, place)
         else:
@@ -213,7 +213,7 @@ def _start(state: State, flow: Workflow, place: int, room: int, effects: Effects
                 _end_group(state, flow, place)
             return size
         payload = payload_of(state.level, flow, plan)
-        if state.level >= CORRECTIONS:
+        if state.level >= LEVEL_7:
             check_nesting_depth(plan, [payload])
         if plan.is_whole:
             end_nested_workflow(state, flow, place, payload)
@@ -311,7 +311,7 @@ def create_items(state: State, flow: Workflow, place: int, effects: Effects) -> 
     plan, step, watched = flow.plans[place], flow.steps[place], state.tables.watched
     if flow.paused_ms or state.tables.stopping.are_of(flow.id):
         return
-    if state.level >= HOLDS and _is_too_late(flow, plan, state.now_ms):
+    if state.level >= LEVEL_9 and _is_too_late(flow, plan, state.now_ms):
         return
     limit = min(plan.max_parallel or OPEN_MAX, OPEN_MAX)
     while step.unstarted_items:
@@ -344,7 +344,7 @@ def _item_ended(
         if len(step.errors) < ERRORS_KEPT:
             step.errors.append((job.id, _error_of(flow, finished)[:REASON_CHARACTERS_MAX]))
     is_last = flow.cancelled is not None or (
-        state.level >= HOLDS and _is_too_late(flow, flow.plans[place], state.now_ms)
+        state.level >= LEVEL_9 and _is_too_late(flow, flow.plans[place], state.now_ms)
     )
     if not is_last:
         yield from create_items(state, flow, place, effects)
@@ -399,7 +399,7 @@ def _is_undoing(state: State, flow: Workflow, effects: Effects) -> bool:
     is still undoing."""
     if any(step.undo == RUNNING for step in flow.steps):
         return True
-    has_all = state.level < HOLDS  # Older levels also undo map steps without items.
+    has_all = state.level < LEVEL_9  # Older levels also undo map steps without items.
     done = [
         (step.order, place)
         for place, step in enumerate(flow.steps)
@@ -459,12 +459,12 @@ def _reset_dependents(state: State, flow: Workflow, first: int) -> None:
     for place, plan in enumerate(flow.plans):
         if not flow.steps[place].is_over or not any(edge.step in again for edge in plan.after):
             continue
-        if state.level >= HOLDS and has_begun_without(flow, place, again):
+        if state.level >= LEVEL_9 and has_begun_without(flow, place, again):
             continue
         reset_step(state, flow, place)
         again.add(place)
         flow.unjudged = True
-    if state.level >= HOLDS:
+    if state.level >= LEVEL_9:
         reset_skipped_waits(state, flow)
 
 
@@ -482,7 +482,7 @@ def reset_step(state: State, flow: Workflow, place: int) -> None:
         forget_dead(state, job_id)
     if place in state.tables.workflows.graphs[flow.id].lists:
         copy_unread_items(state.level, flow, place)
-    if flow.steps[place].started_ms and state.level >= ISOLATION:
+    if flow.steps[place].started_ms and state.level >= LEVEL_12:
         flow.reruns[place] = flow.reruns.get(place, 0) + 1
     flow.steps[place] = Step()
 
@@ -518,7 +518,7 @@ def dead_letter_purged(state: State, watcher: Watcher, job_id: int, payload: byt
 #
 # The items stay in their source list, which is in the definition or in an earlier step's output.
 # `Step.items` holds only the next payloads, so a waiting item takes about as much memory as a job
-# in a block. Steps that began below level CORRECTIONS hold all payloads there.
+# in a block. Steps that began below level 7 hold all payloads there.
 
 ITEMS_BYTES_MAX = 64 << 20
 READ_AT_ONCE = 1_000
@@ -534,7 +534,7 @@ def prepare_map_items(level: int, flow: Workflow, place: int) -> Steps[int]:
     Raises StepError."""
     plan, step = flow.plans[place], flow.steps[place]
     items = items_of(level, flow, plan)
-    if level < CORRECTIONS:
+    if level < LEVEL_7:
         payloads = payloads_of(level, flow, plan, list(map(bytes, items)))
         size = _checked(sum(map(len, payloads)))
         step.items, step.total = payloads[::-1], len(payloads)

@@ -32,7 +32,7 @@ class Edge(Struct, array_like=True, frozen=True, gc=False):
     step: Count
     on: Literal["success", "failure", "ended"] = "success"
     at_least: Count = 0
-    when: Condition | None = None  # from level CORRECTIONS on
+    when: Condition | None = None  # from level 7 on
 
 
 class Wait(Struct, array_like=True, frozen=True, gc=False):
@@ -45,7 +45,7 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     event: str = ""
     limit_ms: Ms = 0
     until_ms: Ms = 0
-    takes: bool = False  # from level HOLDS on
+    takes: bool = False  # from level 9 on
 
 
 class StepPlan(Struct, array_like=True, frozen=True, gc=False):
@@ -74,7 +74,7 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     wait: Wait | None = None  # if set, the step waits instead of running a job
     # Stands for a nested workflow: ends as the steps in `after` did, and returns its payload.
     is_whole: bool = False
-    on_success: Callback | None = None  # Callbacks for each job of the step, from level HOLDS on.
+    on_success: Callback | None = None  # Callbacks for each job of the step, from level 9 on.
     on_failure: Callback | None = None
 
     @property
@@ -113,8 +113,8 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
     request_key: str = ""
     fingerprint: int = 0
     request_ttl_ms: Ms = 0
-    timeout_ms: Ms = 0  # from level CORRECTIONS on
-    key_ttl_ms: Ms = 0  # from level HOLDS on
+    timeout_ms: Ms = 0  # from level 7 on
+    key_ttl_ms: Ms = 0  # from level 9 on
 
     def __post_init__(self) -> None:
         for place, step in enumerate(self.steps):

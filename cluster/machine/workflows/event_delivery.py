@@ -10,7 +10,7 @@ from cluster.machine.command_results import DONE, Delivered, DeliveredBefore, Re
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.wakeups import deliver_event
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HOLDS, ISOLATION, RELAYS
+from cluster.machine.feature_level_support import LEVEL_9, LEVEL_10, LEVEL_12
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, KeyRecord
 from cluster.machine.published_events import PREFIX as EVENT
 from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
@@ -32,7 +32,7 @@ RECEIPT = "\x1devent "
 
 @reduces(SendEvent)
 def send_event(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
-    if command.ttl_ms or state.level < RELAYS:
+    if command.ttl_ms or state.level < LEVEL_10:
         refused = yield from _make_room(state, command.name, len(command.payload))
         if refused is not None:
             return refused
@@ -78,13 +78,13 @@ def make_room(state: State, command: MakeRoomForEvent, effects: Effects) -> Step
 def has_room(state: State, name: str, payload_bytes: int) -> bool:
     """Return whether an event can be kept without dropping another one."""
     return state.tables.events.has_room(state, name, payload_bytes) and (
-        state.level < ISOLATION or retention.has_room(state, name, payload_bytes)
+        state.level < LEVEL_12 or retention.has_room(state, name, payload_bytes)
     )
 
 
 def _make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | None]:
     fits = state.tables.events.has_room(state, name, payload_bytes)
-    if state.level < ISOLATION:
+    if state.level < LEVEL_12:
         return None if fits else Rejected.FULL
     if not fits and not _receivers(state, name)[1]:  # an event that a step consumes is not kept
         return Rejected.FULL
@@ -109,7 +109,7 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result
         complete(state, flow, place, command.payload)
         yield from advance(state, flow, effects, place)
     kept = row
-    if is_taken and state.level >= ISOLATION and not retention.is_asked_for(state, name):
+    if is_taken and state.level >= LEVEL_12 and not retention.is_asked_for(state, name):
         # `Events` does not limit consumed events, so they must not fill the backlogs for their ttl
         # unless functions want them, too. They are still kept while there is room.
         kept = replace(row, expires_ms=state.now_ms)
@@ -139,7 +139,7 @@ def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[
     workflow_id, place = map(int, key.split("/"))
     flow = state.tables.workflows.by_id.get(workflow_id)
     if place == PAUSE:
-        if flow is not None and state.level >= HOLDS:
+        if flow is not None and state.level >= LEVEL_9:
             yield from end_pause(state, flow, effects)
         return
     wait = flow.plans[place].wait if flow is not None else None

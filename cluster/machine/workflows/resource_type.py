@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.feature_levels import CORRECTIONS, ISOLATION, SHARING
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Rejected
@@ -58,15 +58,15 @@ def _audit_rerun(state: State, command: RerunSteps) -> tuple[str, Any]:
 def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's finished workflows. It has no running ones by now."""
     table = state.tables.workflows
-    for workflow_id in table.ended_in(f"{tenant}.") if state.level >= CORRECTIONS else ():
+    for workflow_id in table.ended_in(f"{tenant}.") if state.level >= LEVEL_7 else ():
         table.forget(workflow_id)
         yield
 
 
 RESOURCE_TYPE = ResourceType(
     name="workflow",
-    level=SHARING,
-    later={ISOLATION: (SubmitDatedWorkflow, RerunSteps, MarkStep)},
+    level=LEVEL_6,
+    later={LEVEL_12: (SubmitDatedWorkflow, RerunSteps, MarkStep)},
     tables=(WorkflowTable,),
     commands=(SubmitWorkflow, SubmitDatedWorkflow),
     audited={

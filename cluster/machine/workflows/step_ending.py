@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.state import State
@@ -49,7 +49,7 @@ def end_nested_workflow(state: State, flow: Workflow, place: int, payload: bytes
     """End the step that stands for a nested workflow, according to how the nested steps ended."""
     ends = [edge.step for edge in flow.plans[place].after]
     bad = [step for step in ends if flow.steps[step].state in BAD]
-    if bad and state.level >= HOLDS:
+    if bad and state.level >= LEVEL_9:
         bad = unhandled(flow, state.tables.workflows.graphs[flow.id], place)
     if bad:
         step, step_id = flow.steps[bad[0]], flow.plans[bad[0]].id

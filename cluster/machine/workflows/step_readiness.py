@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_data, encode_outcome
 from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
@@ -77,13 +77,13 @@ def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
 
 
 def judge_with_nesting(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
-    """Decide whether a waiting step starts, keeps waiting or is skipped, from feature level HOLDS
+    """Decide whether a waiting step starts, keeps waiting or is skipped, from feature level 9
     on. In addition to `step_verdict`, a nested workflow is skipped as a whole, and a map step waits
     for its list."""
     for entry in graph.entries.get(place, ()):
         first = flow.steps[entry]
         # A wait that started and then lost a race is skipped, too, but its workflow goes on.
-        if first.state == lifecycle.SKIPPED and not (first.started_ms and level >= ISOLATION):
+        if first.state == lifecycle.SKIPPED and not (first.started_ms and level >= LEVEL_12):
             return Verdict.SKIP, first.reason
     plan = flow.plans[place]
     verdict, cause = step_verdict(flow, plan)
@@ -180,7 +180,7 @@ def _input_json(level: int, flow: Workflow, given: int) -> bytes:
     step."""
     place = given if given >= 0 else -2 - given
     step = flow.steps[place]
-    is_early = level >= HOLDS and not step.is_over
+    is_early = level >= LEVEL_9 and not step.is_over
     outcome = outcome_so_far(level, flow, place) if is_early else step.outcome
     if given < 0:
         return outcome or b"null"
@@ -199,7 +199,7 @@ def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
     except (msgspec.DecodeError, RecursionError):
         assert plan.each is not None
         source = flow.plans[plan.each].id
-        if level >= CORRECTIONS and _STORED_OUTPUT in outcome:
+        if level >= LEVEL_7 and _STORED_OUTPUT in outcome:
             message = f"nobody can go through what step {source} returned: {TOO_LARGE}"
             raise StepError(message) from None
         raise StepError(f"the output of step {source} is no list to go through") from None
@@ -219,7 +219,7 @@ def items_output(level: int, flow: Workflow, place: int, failed: int) -> msgspec
     plan, step = flow.plans[place], flow.steps[place]
     counts = {"total": step.total, "completed": step.completed, "failed": failed}
     errors = [{"job_id": str(job_id), "error": text} for job_id, text in step.errors]
-    results = {"tag": results_tag(flow, plan)} if level >= CORRECTIONS else {}
+    results = {"tag": results_tag(flow, plan)} if level >= LEVEL_7 else {}
     return msgspec.Raw(msgspec.json.encode({**counts, "errors": errors, **results}))
 
 

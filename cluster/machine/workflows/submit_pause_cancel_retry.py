@@ -10,7 +10,7 @@ from cluster.machine.command_results import DONE, Rejected, Result, Submitted
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.dead_letters import forget_dead, resume_dead_letter
@@ -113,7 +113,7 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
         return Rejected.UNKNOWN_JOB
     if flow.state == RUNNING:
         return Rejected.NOT_READY
-    if state.level >= HOLDS and holder(state, flow.key) not in (0, flow.id):
+    if state.level >= LEVEL_9 and holder(state, flow.key) not in (0, flow.id):
         return Rejected.CONFLICT
     failed = _steps_to_retry(state, flow)
     if command.failed_only and flow.state == lifecycle.COMPLETED and not failed:
@@ -121,13 +121,13 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> St
     if command.failed_only and not flow.undoes and (refused := _retry_refusal(state, flow, failed)):
         return refused
     was_undone, flow.undoes, flow.cancelled = flow.undoes, False, None
-    restarts_all = not command.failed_only or (was_undone and state.level >= HOLDS)
+    restarts_all = not command.failed_only or (was_undone and state.level >= LEVEL_9)
     reopen(state, flow)
     again: set[int] = set()
     for place, plan in enumerate(flow.plans):
         step = flow.steps[place]
         follows = any(edge.step in again for edge in plan.after)
-        if follows and state.level >= HOLDS:
+        if follows and state.level >= LEVEL_9:
             follows = not has_begun_without(flow, place, again)
         if restarts_all or follows or (was_undone and plan.undo is not None):
             reset_step(state, flow, place)
@@ -159,7 +159,7 @@ def _retry_refusal(state: State, flow: Workflow, places: set[int]) -> Rejected |
 
 def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
     """Return the steps with unhandled failures or, if there are none, all failed steps."""
-    if state.level < HOLDS:
+    if state.level < LEVEL_9:
         if flow.state == lifecycle.COMPLETED:
             return set()
         return {n for n, step in enumerate(flow.steps) if step.state != lifecycle.COMPLETED}

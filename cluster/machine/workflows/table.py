@@ -72,7 +72,7 @@ class Step(Struct, array_like=True, gc=False):
     unread: int = 0
     cuts: list[int] = []
     frame: tuple[bytes, ...] = ()
-    marked: bool = False  # A user set the state by hand; from level ISOLATION on.
+    marked: bool = False  # A user set the state by hand; from level 12 on.
 
     @property
     def is_over(self) -> bool:
@@ -104,7 +104,7 @@ class Workflow(Struct, array_like=True, gc=False):
     deadline_ms: int = 0  # 0: no deadline
     unjudged: bool = False  # Steps were reset, and have not been evaluated since.
     key_ttl_ms: int = 0  # how long it keeps its key after its end
-    # From level ISOLATION on: how often each step was reset after it had started, by step index.
+    # From level 12 on: how often each step was reset after it had started, by step index.
     reruns: dict[int, int] = {}
     logical: LogicalTime | None = None  # All of its jobs get this logical time.
     schedule_id: str = ""  # set if the workflow is a run of that schedule
@@ -191,14 +191,14 @@ class WorkflowTable:
 
     def __init__(self, watched: Watched, stopping: StoppingJobs) -> None:
         self.by_id: dict[int, Workflow] = {}
-        self.by_key: dict[str, int] = {}  # below level HOLDS; see the module `keys`
+        self.by_key: dict[str, int] = {}  # below level 9; see the module `keys`
         self.graphs: dict[int, Graph] = {}  # by id; derived from the plans
         self._over: dict[int, int] = {}  # id -> size
         self._over_of: dict[str, dict[int, None]] = {}  # by owner, in the order of `_over`
         self._over_bytes = Usage()
         self._retained_runs: dict[str, _RetainedRuns] = {}  # by owner
         self.usage = Usage()  # counts running workflows
-        self.has_shares = False  # True from level ISOLATION on
+        self.has_shares = False  # True from level 12 on
         self.half_undone: dict[int, None] = {}  # ids of workflows that ended with a failed undo
         self._watched = watched
         self._stopping = stopping  # jobs of cancelled workflows

@@ -3,7 +3,7 @@ after its end, even if its row has been evicted by then."""
 
 from __future__ import annotations
 
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     UniqueRecord,
@@ -14,7 +14,7 @@ from cluster.machine.state import State
 from cluster.machine.workflows.table import RUNNING, Workflow
 
 RESULTS_MAX = 100
-TTL_MS = 86_400_000  # for workflows submitted below level HOLDS
+TTL_MS = 86_400_000  # for workflows submitted below level 9
 
 
 def stored_key(key: str) -> str:
@@ -27,7 +27,7 @@ def holder(state: State, key: str) -> int:
     """Return the id of the workflow that holds this key, or 0."""
     if not key:
         return 0
-    if state.level < HOLDS:
+    if state.level < LEVEL_9:
         return state.tables.workflows.by_key.get(key, 0)
     record = state.tables.uniques.get(stored_key(key))
     return 0 if record is None else record.job_id
@@ -35,13 +35,13 @@ def holder(state: State, key: str) -> int:
 
 def hold_key(state: State, flow: Workflow) -> None:
     """Take the key for a workflow that starts or reopens, unless another workflow holds it."""
-    if flow.key and state.level >= HOLDS and holder(state, flow.key) in (0, flow.id):
+    if flow.key and state.level >= LEVEL_9 and holder(state, flow.key) in (0, flow.id):
         hold_unique(state, stored_key(flow.key), flow.id)
 
 
 def leave_key(state: State, flow: Workflow) -> None:
     """Record a finished workflow's result under its key, and start the key's ttl."""
-    if flow.key and state.level >= HOLDS and holder(state, flow.key) == flow.id:
+    if flow.key and state.level >= LEVEL_9 and holder(state, flow.key) == flow.id:
         key = stored_key(flow.key)
         record = UniqueRecord(flow.id, 0, flow.state, _results(state, flow))
         state.tables.uniques[key] = record
@@ -61,7 +61,7 @@ def _results(state: State, flow: Workflow) -> tuple[tuple[str, int], ...]:
 
 
 def migrate_workflow_keys(state: State) -> None:
-    """Move workflow keys into the table of unique keys when the cluster reaches level HOLDS."""
+    """Move workflow keys into the table of unique keys when the cluster reaches level 9."""
     for flow in state.tables.workflows.rows():  # their order is the same on every member
         if not flow.key:
             continue

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.machine.feature_level_support import HOLDS
+from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.step_ending import NULL, TOO_LATE, complete, end_step
@@ -44,5 +44,5 @@ def end_timed_out_wait(state: State, flow: Workflow, place: int) -> None:
 
 def arm_pause_deadline(state: State, flow: Workflow) -> None:
     """Set a timer that ends a workflow's pause at its deadline."""
-    if state.level >= HOLDS and flow.pause_ends_ms:
+    if state.level >= LEVEL_9 and flow.pause_ends_ms:
         state.timers.expire_key(AWAITED + await_key(flow.id, PAUSE), flow.pause_ends_ms)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from cluster.machine.feature_level_support import HOLDS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import outcome_of
@@ -26,7 +26,7 @@ NOT_NEEDED = "no step needs it any more"
 
 def failures(state: State, flow: Workflow) -> list[int]:
     """Return the steps whose failures make the workflow fail."""
-    if state.level >= HOLDS:
+    if state.level >= LEVEL_9:
         return unhandled(flow, state.tables.workflows.graphs[flow.id])
     return [place for place, step in enumerate(flow.steps) if step.state in BAD]
 
@@ -97,7 +97,7 @@ def is_idle(level: int, flow: Workflow, graph: Graph, place: int, needed: set[in
     only once."""
     if flow.steps[place].state != RUNNING:
         return False
-    if level < ISOLATION:
+    if level < LEVEL_12:
         return _is_unneeded_legacy(flow, graph, place)
     return _is_unneeded(flow, graph, place, needed)
 
@@ -138,7 +138,7 @@ def _waiting_behind(flow: Workflow, graph: Graph, place: int) -> list[int] | Non
 
 
 def _is_unneeded_legacy(flow: Workflow, graph: Graph, place: int) -> bool:
-    """Return whether a wait is unneeded by the rule below level ISOLATION, under which an included
+    """Return whether a wait is unneeded by the rule below level 12, under which an included
     workflow needs all of its waits."""
     followers = graph.followers[place]
     return bool(followers) and all(

@@ -27,7 +27,7 @@ class PreemptionCost(NamedTuple):
     others_wait: bool = False  # other jobs depend on it
 
     @property
-    def height(self) -> float:
+    def cost_s(self) -> float:
         """The cost of a lost attempt in seconds, or infinity if more than time is at risk."""
         if (
             self.priority <= URGENT
@@ -39,10 +39,10 @@ class PreemptionCost(NamedTuple):
         return SHORT_S if self.seconds is None else self.seconds
 
 
-def prefers_preemptible(height: float) -> bool | None:
+def prefers_preemptible(cost_s: float) -> bool | None:
     """Return whether a job with this cost of preemption prefers a preemptible worker; None:
     either."""
-    return None if height == SHORT_S else height < SHORT_S
+    return None if cost_s == SHORT_S else cost_s < SHORT_S
 
 
 def overtake_window_ms(seconds: float | None, priority: float) -> int:

@@ -1025,7 +1025,7 @@ class Function:
                     if not (number := answer.number):
                         return answer
                     self._journal.room_pause_seconds = answer.room_pause_seconds
-                    has_missed = self._journal.was_saved(number)
+                    has_missed = self._journal.note_saved(number)
                     if is_end:
                         if has_missed and (is_concurrent or self._has_clean_up):
                             with self._live.keeping(number):  # Later results wait.

@@ -126,7 +126,7 @@ class StepJournal:
             self.saved[self._key_of(decision.of)] = taken
             self.origins[item.number] = self.origins.get(event.number, event.number)
 
-    def was_saved(self, number: int) -> bool:
+    def note_saved(self, number: int) -> bool:
         """Notes that this attempt has saved record `number`. Returns whether there are earlier
         records that it has not read."""
         self.own += number > self.seen

@@ -15,7 +15,7 @@ import msgspec
 
 from ...errors import QuorateError, Unavailable
 from ...utils.atomic_files import NewFile
-from ...wire.archived_log_format import Reached
+from ...wire.archived_log_format import LogStreamParser
 from ...wire.self_cleaning_temp_folders import OwnFolder
 from ..connection.sync_async_bridge import on_loop
 from ..transport import CONNECT_TIMEOUT_SECONDS, Consistency, Response, Transport, refuse
@@ -134,7 +134,7 @@ class Backups:
         The stream may end at any time; call this again with the last index. Raises Conflict if the
         node no longer has the next entries, and otherwise as `save` does.
         """
-        reached, params = Reached(), {"after": str(after)}
+        reached, params = LogStreamParser(), {"after": str(after)}
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as file:
             chunks = self._fetched("GET", "/v1/cluster/log/entries", params, FEED_SILENCE_SECONDS)

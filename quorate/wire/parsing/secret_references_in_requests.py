@@ -22,8 +22,8 @@ from .stored_secret_references import (
     EXPLICIT_SECRET,
     NAME,
     QUOTED,
+    as_text_references,
     quoted,
-    without_explicit,
 )
 
 HEADER = "X-Quorate-Secret-Marker"
@@ -69,7 +69,7 @@ def resolved_payload(payload: bytes, marker: str) -> bytes:
     has such a reference, any other `secret://` text in it is escaped, so that it is not
     expanded."""
     if marker.encode() not in payload:
-        return without_explicit(payload)
+        return as_text_references(payload)
     return _spelled(quoted(payload), marker, EXPLICIT_SECRET)
 
 
@@ -77,7 +77,7 @@ def resolved(body: bytes, marker: str) -> bytes:
     """Rewrites the `{secret:NAME:MARKER}` references in a request's payloads to their stored form.
     The body is JSON, or one JSON value per line; the decoder reports anything else later. Raises
     Misplaced."""
-    body = without_explicit(body)
+    body = as_text_references(body)
     try:
         return _resolved(body.strip(), marker, DEPTH_MAX)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

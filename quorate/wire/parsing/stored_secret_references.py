@@ -107,7 +107,7 @@ def with_strings_quoted(text: bytes, strings: Container[str]) -> bytes:
     return _STRING.sub(spell, text)
 
 
-def without_explicit(text: bytes) -> bytes:
+def as_text_references(text: bytes) -> bytes:
     """Rewrites anything that is spelled like an explicit secret reference to plain `secret://`
     text, so that untrusted input cannot forge such a reference."""
     return text.replace(EXPLICIT_SECRET, TEXT)

@@ -34,7 +34,7 @@ from cluster.machine.apply import apply
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.effects import new_effects
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, ISOLATION
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.projections.outcome_counts_for_alerts import Outcomes
@@ -243,5 +243,5 @@ async def test_bad_input_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def test_the_commands_need_their_feature_level() -> None:
     site = Site()
-    site.state.level = ISOLATION - 1
+    site.state.level = LEVEL_12 - 1
     assert site.tell(SetEscalatingAlert("b", ALERT, 1, ("ops",))) == [Rejected.UNDECODABLE]

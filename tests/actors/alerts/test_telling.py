@@ -10,14 +10,14 @@ from cluster.machine.alerts.channels import Channel, SetChannel
 from cluster.machine.alerts.table import Alert, Move, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, LINES
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_8
 from cluster.machine.state import State
 
 ALERT = Alert("full", "waiting", 1, "queue", "*", notify=("ops", "pager"))
 SUBJECTS = [f"q{number}" for number in range(7)]
 
 
-@pytest.fixture(params=[HIGHEST_LEVEL, LINES])
+@pytest.fixture(params=[HIGHEST_LEVEL, LEVEL_8])
 def state(request: pytest.FixtureRequest) -> State:
     state = State()
     state.level = request.param

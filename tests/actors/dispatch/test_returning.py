@@ -12,7 +12,7 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, RELAYS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -76,7 +76,7 @@ class Node:
 
 
 @pytest.mark.parametrize("count", [3, 300], ids=["rows", "blocks"])
-@pytest.mark.parametrize(("level", "keeps_place"), [(HIGHEST_LEVEL, True), (RELAYS, False)])
+@pytest.mark.parametrize(("level", "keeps_place"), [(HIGHEST_LEVEL, True), (LEVEL_10, False)])
 def test_a_purge_is_taken_back_before_what_came_since(
     count: int, level: int, keeps_place: bool
 ) -> None:

@@ -11,7 +11,7 @@ import pytest
 from cluster.actors.maintenance import raft_log_streaming
 from cluster.actors.maintenance.raft_log_streaming import LogFeed, LogGoneError
 from cluster.raft_state import RaftState
-from quorate.wire.archived_log_format import MAGIC, Reached, record, synced
+from quorate.wire.archived_log_format import MAGIC, LogStreamParser, record, synced
 
 
 class Raft:
@@ -51,7 +51,7 @@ async def test_what_is_old_comes_without_digests_and_then_the_new(
         assert await feed.take(60) == told
         assert await feed.take(0) == synced(5)
     assert not raft.listeners
-    assert [*Reached().feed(MAGIC + told)] == [3, 4, 5]
+    assert [*LogStreamParser().feed(MAGIC + told)] == [3, 4, 5]
 
 
 async def test_who_is_too_slow_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,9 +71,9 @@ def test_what_is_gone_cannot_be_followed(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_pieces_may_end_anywhere() -> None:
-    told, reached, found = MAGIC + record(1, 2, b"one") + synced(3), Reached(), list[Any]()
+    told, reached, found = MAGIC + record(1, 2, b"one") + synced(3), LogStreamParser(), list[Any]()
     for byte in struct.unpack(f"{len(told)}c", told):
         found += reached.feed(byte)
     assert found == [1, 3]
     with pytest.raises(ValueError, match="not a stream of Raft log entries"):
-        next(Reached().feed(b"<html></html>"))
+        next(LogStreamParser().feed(b"<html></html>"))

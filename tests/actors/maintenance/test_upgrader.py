@@ -26,9 +26,9 @@ from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     COMMAND_LEVELS,
     HIGHEST_LEVEL,
-    HOLDS,
-    MANY,
-    PROMPT,
+    LEVEL_3,
+    LEVEL_4,
+    LEVEL_9,
     Support,
 )
 from cluster.machine.shared_value_types import JobSpec
@@ -180,7 +180,7 @@ async def test_a_leader_at_its_own_level_has_nothing_to_look_for() -> None:
 @virtual
 async def test_a_signed_command_is_looked_into() -> None:
     rig, _ = await leader(peer("b", OLDER))
-    await rig.proposer.propose(c.RaiseLevel(HOLDS))
+    await rig.proposer.propose(c.RaiseLevel(LEVEL_9))
     signer = SIGNER.set("ann")
     try:
         with pytest.raises(LevelTooLow, match="TagTemplate needs feature level 10"):
@@ -248,6 +248,6 @@ async def test_a_snapshot_above_the_level_is_refused_and_one_within_it_is_taken_
 
 
 def test_the_table_says_what_is_asked_for() -> None:
-    assert immediate_dispatch.LEVEL == COMMAND_LEVELS[c.AssignNew] == PROMPT
-    assert dispatcher.LEVEL == COMMAND_LEVELS[c.AssignMany] == MANY
-    assert completion_merging.LEVEL == COMMAND_LEVELS[c.CompleteMany] == MANY
+    assert immediate_dispatch.LEVEL == COMMAND_LEVELS[c.AssignNew] == LEVEL_3
+    assert dispatcher.LEVEL == COMMAND_LEVELS[c.AssignMany] == LEVEL_4
+    assert completion_merging.LEVEL == COMMAND_LEVELS[c.CompleteMany] == LEVEL_4

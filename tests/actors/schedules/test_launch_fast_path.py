@@ -12,7 +12,7 @@ from cluster.actors.schedules.launch_fast_path import PromptLauncher
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, REPAIRS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_5
 from cluster.machine.shared_value_types import JobSpec
 from cluster.schedule_timing_types import Plan, Trigger
 
@@ -93,7 +93,7 @@ async def test_a_run_that_may_not_start_costs_no_credit() -> None:
 
 @virtual
 async def test_an_older_member_is_told_nothing_that_it_cannot_read() -> None:
-    rig = await leading(REPAIRS)
+    rig = await leading(LEVEL_5)
     _, sink = await rig.worker(5)
     await put(rig, "a")
     assert await entries_of_the_next_second(rig) == 2

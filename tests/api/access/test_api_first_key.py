@@ -10,7 +10,7 @@ from acceptor_rig import Served, post
 from api_fakes import serving
 
 from cluster.api.access.bootstrap_admin_key import RECOVERY, ask_for_keys, read_first_key, recover
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 from cluster.preflight import NodeStartError
 
 KEY = "qrt_0_" + "5e" * 32
@@ -65,7 +65,7 @@ async def test_a_recovery_key_with_the_id_of_another_key_is_reported(
 
 async def test_a_cluster_in_an_upgrade_names_the_command_that_ends_it(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
-        api.node.set_level(SHARING - 1)
+        api.node.set_level(LEVEL_6 - 1)
         refused = await api("POST", "/v1/access/init")
         assert (refused.status, refused.code) == (409, "feature_level")
         assert "run `quorate cluster upgrade`" in refused.json["detail"]

@@ -14,7 +14,7 @@ import pytest
 from api_fakes import Answer, Api
 
 from cluster.api.hooks.webhook_routes import KEY, KNOWN_MS
-from cluster.machine.feature_level_support import BILLS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 
 SECRET = "known to the sender"
 BEARER = {"Authorization": f"Bearer {SECRET}"}
@@ -75,13 +75,13 @@ async def test_a_repetition_across_the_upgrade_starts_no_second_job(api: Api, se
         return bool((await post(api, body, **headers)).json["is_new"])
 
     state, digest = api.node.raft.state, hashlib.sha256(b"1").hexdigest()
-    api.node.set_level(BILLS)
+    api.node.set_level(LEVEL_11)
     await hook(api, sender)
     assert await is_new(b"1", "a")
     # A leader of the previous release looks for exactly this key.
     old_id = {"github": digest, "shopify": f"orders/paid {digest}", "token": "a"}[sender]
     assert state.tables.requests.get(f"{KEY} h {hashlib.sha256(old_id.encode()).hexdigest()}")
-    api.node.set_level(ISOLATION)
+    api.node.set_level(LEVEL_12)
     api.node.wall.advance(KNOWN_MS - 60_000)
     assert not await is_new(b"1", "a")
     api.node.wall.advance(120_000)
@@ -118,7 +118,7 @@ async def test_documented_headers_reach_the_job_on_request(api: Api) -> None:
 
 
 async def test_options_that_older_members_cannot_read_need_the_feature_level(api: Api) -> None:
-    api.node.set_level(BILLS)
+    api.node.set_level(LEVEL_11)
     assert (await hook(api, "github", headers=True)).code == "feature_level"
     assert (await hook(api, "github", deduplicate_by="body")).code == "feature_level"
     assert (await hook(api, "github")).status == 200

@@ -8,7 +8,7 @@ import pytest
 from api_fakes import until
 
 from cluster.actors.services_for_api import AttemptError
-from cluster.machine.feature_level_support import SHARING
+from cluster.machine.feature_level_support import LEVEL_6
 
 
 async def test_a_submitted_job_is_shown_with_what_it_was_given(api):
@@ -147,11 +147,11 @@ async def test_a_job_is_found_by_its_unique_key(api):
 
 @pytest.mark.parametrize("is_over", [False, True])
 async def test_a_key_of_an_older_release_answers_for_its_task(api, node, is_over):
-    node.set_level(SHARING - 1)
+    node.set_level(LEVEL_6 - 1)
     first = await api.submit(unique_key="k")
     if is_over:
         await finish(api, node, first)
-    node.set_level(SHARING)
+    node.set_level(LEVEL_6)
     again = await api("POST", "/v1/jobs", {"name": "t", "unique_key": "k"})
     assert (again.status, again.json["job_id"]) == (200, first)
     assert (await api("POST", "/v1/jobs", {"name": "other", "unique_key": "k"})).status == 201

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api, FakeWorker, until
 
-from cluster.machine.feature_level_support import REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.jobs import lifecycle
 
 
@@ -157,6 +157,6 @@ async def test_a_batch_says_which_of_its_jobs_wait_for_unknown_ones(api: Api) ->
 
 
 async def test_a_cluster_with_older_members_says_what_to_do(api: Api) -> None:
-    api.node.set_level(REPAIRS)
+    api.node.set_level(LEVEL_5)
     refused = await api("POST", "/v1/jobs", {"name": "t", "on_failure": {"name": "t"}})
     assert (refused.status, refused.code) == (409, "feature_level")

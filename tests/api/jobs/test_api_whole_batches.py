@@ -4,7 +4,7 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, HOLDS
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 from cluster.machine.jobs.keys import outbox_deduplication
 
 JOBS = [{"name": "t", "payload": i} for i in range(3)]
@@ -15,7 +15,7 @@ def numbered(number: int, name: str = "r1") -> dict[str, str]:
     return {"Idempotency-Key": f"{name}.{number}", "X-Quorate-Key-Number": str(number)}
 
 
-@pytest.fixture(params=[HOLDS, HIGHEST_LEVEL])
+@pytest.fixture(params=[LEVEL_9, HIGHEST_LEVEL])
 async def api(request, tmp_path):
     async with serving(tmp_path, queue_jobs_max=2) as served:
         served.node.set_level(request.param)
@@ -25,7 +25,7 @@ async def api(request, tmp_path):
 async def test_a_repetition_is_known_whatever_its_words(api):
     first = await api("POST", "/v1/jobs/batch", JOBS[:2], **numbered(1))
     assert (first.status, first.json["ids"]) == (201, ["1", "2"])
-    is_high = api.node.raft.state.level > HOLDS
+    is_high = api.node.raft.state.level > LEVEL_9
     assert first.headers.get("X-Quorate-Key-Number") == ("1" if is_high else None)
     other_words = [{"name": "t", "delay_seconds": 3}] * 2
     for body, status in ((JOBS[:2], 201), (other_words, 201), ([], 201), ([5, JOBS[0]], 201)):
@@ -36,7 +36,7 @@ async def test_a_repetition_is_known_whatever_its_words(api):
 
 async def test_a_batch_from_before_the_cluster_was_raised_is_known(tmp_path):
     async with serving(tmp_path) as api:
-        for level, ids in ((HOLDS, ["1"]), (HIGHEST_LEVEL, ["1"])):
+        for level, ids in ((LEVEL_9, ["1"]), (HIGHEST_LEVEL, ["1"])):
             api.node.set_level(level)
             answer = await api("POST", "/v1/jobs/batch", JOBS[:1], **numbered(1))
             assert (answer.status, answer.json["ids"]) == (201, ids)

@@ -11,7 +11,7 @@ from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
 from cluster.clock import Trust, host_id
 from cluster.consensus_settings import release
-from cluster.machine.feature_level_support import REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5
 from cluster.policy.timing import RELEASES
 
 HOUR_MS = 3_600_000
@@ -156,7 +156,7 @@ async def test_an_older_release_among_the_nodes_cannot_follow_back(
     jump(node, DAY_MS)
     await api("POST", "/v1/cluster/clock/accept")
     await api.submit()
-    node.set_level(REPAIRS - 1)
+    node.set_level(LEVEL_5 - 1)
     jump(node, 0)
     answer = await api("POST", "/v1/cluster/clock/correct")
     assert (answer.status, answer.json["code"]) == (409, "feature_level")

@@ -11,7 +11,7 @@ from tenants_rig import Tenants
 
 from cluster.api.schedules import inherited_task_options as omissions
 from cluster.api.schedules.task_defaults_sync import DeclarationFollower
-from cluster.machine.feature_level_support import BILLS, ISOLATION
+from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 
 PATH = "/v1/schedules/s"
 HOURLY = {"name": "t", "every_seconds": 3600}
@@ -67,9 +67,9 @@ async def test_giving_the_current_value_pins_it_and_null_releases_it(api: Api) -
 
 
 async def test_an_older_schedule_stays_until_it_is_put_again(api: Api) -> None:
-    api.node.set_level(BILLS)
+    api.node.set_level(LEVEL_11)
     version = (await api("PUT", PATH, HOURLY)).json["version"]
-    api.node.set_level(ISOLATION)
+    api.node.set_level(LEVEL_12)
     await declare(api, MAIL)
     assert (await options(api), (await api.get(PATH))["version"]) == (("default", 3), version)
     await api("PATCH", PATH, {"max_retries": None})

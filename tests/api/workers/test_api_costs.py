@@ -5,7 +5,7 @@ from __future__ import annotations
 from api_fakes import Api
 
 from cluster.machine import invariants
-from cluster.machine.feature_level_support import CORRECTIONS
+from cluster.machine.feature_level_support import LEVEL_7
 
 
 async def test_a_cost_is_corrected(api: Api) -> None:
@@ -27,7 +27,7 @@ async def test_no_correction_takes_a_place_from_its_job_before_the_level_is_rais
     api: Api,
 ) -> None:
     state = api.node.raft.state
-    api.node.set_level(CORRECTIONS - 1)
+    api.node.set_level(LEVEL_7 - 1)
     worker = await api.worker()
     await api("PUT", "/v1/limits/customer", {"concurrency": 1})
     first = await api.submit(keys={"customer": "a", "api": "x"})

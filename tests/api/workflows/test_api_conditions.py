@@ -8,7 +8,7 @@ import pytest
 from api_fakes import Api
 from test_api_workflows import anybody, begin, end, statuses
 
-from cluster.machine.feature_level_support import CORRECTIONS
+from cluster.machine.feature_level_support import LEVEL_7
 
 BIG = {"step": "sum", "when": {"pointer": "/total", "op": ">", "value": 100}}
 SMALL = {"step": "sum", "when": {"pointer": "/total", "op": "<=", "value": 100}}
@@ -58,7 +58,7 @@ async def test_a_condition_that_says_nothing_is_refused_in_its_place(
 
 
 async def test_older_members_are_not_asked_to_judge(api: Api) -> None:
-    api.node.set_level(CORRECTIONS - 1)
+    api.node.set_level(LEVEL_7 - 1)
     steps = [{"id": "sum", "name": "t"}, {"id": "b", "name": "t", "after": [BIG]}]
     for body in ({"steps": steps}, {"steps": steps[:1], "timeout_seconds": 5}):
         refused = await api("POST", "/v1/workflows", {"name": "flow", **body})

@@ -11,7 +11,7 @@ from tenants_rig import Tenants
 from test_api_workflows import anybody, begin, end
 
 from cluster.machine import snapshot
-from cluster.machine.feature_level_support import ISOLATION
+from cluster.machine.feature_level_support import LEVEL_12
 
 FAN_OUT = ({"id": "find"}, {"id": "shrink", "each": "find"}, {"id": "report", "after": ["shrink"]})
 
@@ -92,7 +92,7 @@ async def test_a_tenant_marks_its_own_step_encrypted_and_audited(tenants: Tenant
 
 async def test_reruns_marks_and_the_cache_need_their_feature_level(api: Api) -> None:
     flow = await begin(api, {"id": "find"})
-    api.node.set_level(ISOLATION - 1)
+    api.node.set_level(LEVEL_12 - 1)
     for path, body in (
         (f"/v1/workflows/{flow}/rerun", {}),
         (f"/v1/workflows/{flow}/mark", {"step": "find"}),

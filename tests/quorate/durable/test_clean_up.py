@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.schedules.overlap import REPLACED_TEXT
 from quorate import (
     BeginAgain,
@@ -334,7 +334,7 @@ async def test_a_cancelled_workflow_ends_after_the_clean_up_of_its_jobs() -> Non
     assert done == ["release"]
 
 
-@pytest.mark.parametrize("level", [ISOLATION - 1, ISOLATION])
+@pytest.mark.parametrize("level", [LEVEL_12 - 1, LEVEL_12])
 async def test_clean_up_needs_the_feature_level_and_decisions_do_not(level: int) -> None:
     done, is_waiting = list[str](), asyncio.Event()
     async with local_node(feature_level_max=level) as url:
@@ -363,7 +363,7 @@ async def test_clean_up_needs_the_feature_level_and_decisions_do_not(level: int)
         names = [step.name for step in await app.client.jobs.steps(job.id)]
         await app.close()
     assert "ship" not in done and ["paid", "(cut off)"] in names
-    assert ("release" in names) == (level == ISOLATION)
+    assert ("release" in names) == (level == LEVEL_12)
 
 
 def test_only_blocks_that_may_make_calls_count_as_clean_up() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.machine.feature_level_support import LINES, MANY
+from cluster.machine.feature_level_support import LEVEL_4, LEVEL_8
 from quorate import Context, Handle, Scheduler, SyncContext
 from quorate.testing import free_port, local_node
 from quorate.worker import Worker
@@ -47,7 +47,7 @@ async def until_put_off(job: Handle[str]) -> None:
     assert "feature level 10: run `quorate cluster upgrade`" in (view.error_message or "")
 
 
-@pytest.mark.parametrize("level", [MANY, LINES])
+@pytest.mark.parametrize("level", [LEVEL_4, LEVEL_8])
 async def test_a_function_waits_for_the_level_that_it_needs(
     level: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

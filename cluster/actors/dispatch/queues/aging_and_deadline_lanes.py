@@ -18,7 +18,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry,
 from cluster.machine.tables import Job, JobEntry
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes
+    from cluster.actors.dispatch.queues.key_blocked_jobs import KeyBlockedJobs
 
 DATED_FIRST_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
 
@@ -103,7 +103,7 @@ class RankedLane(Lane):
 
     __slots__ = ("_best", "_held", "order")
 
-    def __init__(self, queue: str, name: str, order: Order, held: BlockedLanes) -> None:
+    def __init__(self, queue: str, name: str, order: Order, held: KeyBlockedJobs) -> None:
         super().__init__(queue, name)
         self.order = order
         self._held = held
@@ -240,7 +240,7 @@ class RankedLane(Lane):
         return bisect_left(entries, own, key=lambda entry: self._rank(priority, entry, entry.id))
 
 
-def reordered(lane: Lane, order: Order, held: BlockedLanes) -> Lane:
+def reordered(lane: Lane, order: Order, held: KeyBlockedJobs) -> Lane:
     """Return a new lane with the same jobs in the given order."""
     new = new_lane(lane.queue, lane.name, order, held)
     for _, entries in lane.levels:
@@ -249,5 +249,5 @@ def reordered(lane: Lane, order: Order, held: BlockedLanes) -> Lane:
     return new
 
 
-def new_lane(queue: str, name: str, order: Order, held: BlockedLanes) -> Lane:
+def new_lane(queue: str, name: str, order: Order, held: KeyBlockedJobs) -> Lane:
     return RankedLane(queue, name, order, held) if order != Order() else Lane(queue, name)

@@ -49,7 +49,7 @@ class KeyQueue(Lane):
 HeapEntry = tuple[HeadKey, int, KeyQueue]
 
 
-class BlockedLanes:
+class KeyBlockedJobs:
     """Holds the FIFOs (lines) of jobs that a key's limit blocks, until that limit has capacity
     again. The lines of all lanes are indexed by limit, the most urgent first.
     """

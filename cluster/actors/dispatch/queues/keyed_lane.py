@@ -13,8 +13,8 @@ from itertools import chain
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
 from cluster.actors.dispatch.queues.key_blocked_jobs import (
-    BlockedLanes,
     HeapEntry,
+    KeyBlockedJobs,
     KeyQueue,
     turn_numbers,
 )
@@ -34,7 +34,7 @@ class KeyedLane:
     """Ready jobs with keys, with the same interface as `Lane`."""
 
     def __init__(
-        self, queue: str, name: str, held: BlockedLanes, wants: Wants | None = None
+        self, queue: str, name: str, held: KeyBlockedJobs, wants: Wants | None = None
     ) -> None:
         self.key = queue, name
         self.queue = queue

@@ -18,7 +18,7 @@ from weakref import ref
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
 from cluster.actors.dispatch.queues.fair_share import FairShare, correct
-from cluster.actors.dispatch.queues.key_blocked_jobs import BlockedLanes
+from cluster.actors.dispatch.queues.key_blocked_jobs import KeyBlockedJobs
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, oldest_by_queue
 from cluster.actors.dispatch.queues.lane_heaps import (
     AnyLane,
@@ -209,7 +209,7 @@ class ReadyQueues:
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
-        self._held = BlockedLanes()
+        self._held = KeyBlockedJobs()
         self._paces = StartRates()
         # The free capacity under limits, or None if none apply.
         self.headroom: Headroom | None = None

@@ -49,7 +49,7 @@ from cluster.machine import views
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
-from cluster.machine.feature_level_support import BILLS
+from cluster.machine.feature_level_support import LEVEL_11
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobFilter
 from quorate.wire.bulk_operations import (
@@ -145,7 +145,7 @@ def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, st
     """Returns the headers and body of the response for a fully accepted batch. `level` is the
     cluster's feature level."""
     offers_compact = (
-        result.count > 1 and level >= BILLS
+        result.count > 1 and level >= LEVEL_11
     )  # The compact form does not help single jobs.
     headers = {TAKES_HEADER: TAKES_COMPACT_BATCH} if offers_compact else {}
     if result.replayed:

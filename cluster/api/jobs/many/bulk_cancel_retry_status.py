@@ -42,7 +42,7 @@ from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CancelJobs, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
-from cluster.machine.feature_level_support import RELAYS
+from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import failed_steps_of
 from cluster.machine.views import JobFilter
@@ -116,7 +116,7 @@ async def _dry_run(services: Services, chosen: Selection, retry: RetryJobs | Non
 async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list[int]) -> list[int]:
     """Cancels jobs over several log entries and returns one result code per job. Pending jobs may
     start between the entries."""
-    if services.raft.feature_level < RELAYS:
+    if services.raft.feature_level < LEVEL_10:
         command = replace(command, only_pending=False)
     return await propose_in_parts(services, lambda part: replace(command, job_ids=part), job_ids)
 

@@ -12,7 +12,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
 from cluster.machine.effects import Effects, Finished
-from cluster.machine.feature_level_support import CORRECTIONS, RELAYS, REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
@@ -97,7 +97,7 @@ def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -
     dead letter if there is no such time or its deadline comes first. A job that was asked to stop
     is cancelled."""
     goes_on = failure.outcome == "lost" and (
-        made_progress(state, job) or (not failure.error_type and state.level >= CORRECTIONS)
+        made_progress(state, job) or (not failure.error_type and state.level >= LEVEL_7)
     )
     extra = record_attempt(
         state, job, failure.outcome, failure.error_type, failure.error_message, failure.log
@@ -229,13 +229,13 @@ def postpone_jobs(state: State, command: PostponeJobs, effects: Effects) -> Resu
 
 def _requeued_row(state: State, job: Job, run_at_ms: int) -> Job:
     """Return a new row for a requeued job and restart its queue timeout, which is the distance
-    between its old due time and expiry. Below level REPAIRS a requeued job does not expire."""
+    between its old due time and expiry. Below level 5 a requeued job does not expire."""
     job, extra = state.take_back(job), job.extra
-    if job.id in state.tables.functions.by_job and state.level >= RELAYS:
+    if job.id in state.tables.functions.by_job and state.level >= LEVEL_10:
         ask_release(state.tables.job_keys, job.id, "")  # any release may resume it
     timeout_ms = extra.expires_at_ms - job.run_at_ms if extra is not None else 0
     job.run_at_ms = run_at_ms
-    if extra is not None and timeout_ms > 0 and state.level >= REPAIRS:
+    if extra is not None and timeout_ms > 0 and state.level >= LEVEL_5:
         extra.expires_at_ms = run_at_ms + timeout_ms
         extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
     return job

@@ -7,7 +7,7 @@ import re
 import msgspec
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
 from quorate.wire.parsing.stored_secret_references import quoted
@@ -50,7 +50,7 @@ def as_data(level: int, text: bytes) -> bytes:
     is resolved as a secret or a placeholder. The state machine cannot read encrypted data, so it
     escapes the first colon of each envelope. That keeps the JSON value, and tells the node to quote
     what it decrypts."""
-    if level < ISOLATION:
+    if level < LEVEL_12:
         return text
     if b"{{" in text:
         text = with_placeholders_quoted(text)

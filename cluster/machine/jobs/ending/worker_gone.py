@@ -14,7 +14,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import JobFailure
 from cluster.machine.effects import Departure, Effects
-from cluster.machine.feature_level_support import CORRECTIONS, HOLDS, REPAIRS
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
 from cluster.machine.jobs.ending.failed_attempts import (
@@ -128,11 +128,11 @@ def loss(
             error_type = INTERRUPTED
     elif is_shared:
         message += "; that need not be the doing of this job"
-        if state.level >= CORRECTIONS and max_retries and may_be_lost_again(job):
+        if state.level >= LEVEL_7 and max_retries and may_be_lost_again(job):
             final, error_type = False, ""
-    elif state.level >= REPAIRS and was_lost_before(job):
-        # from HOLDS on it runs alone instead: see `Quarantine`
-        final = final or state.level < HOLDS
+    elif state.level >= LEVEL_5 and was_lost_before(job):
+        # from LEVEL_9 on it runs alone instead: see `Quarantine`
+        final = final or state.level < LEVEL_9
         message += "; so was the one before it, so this job may be what takes workers down"
     retry_at_ms = 0 if final else max(state.now_ms, 1)
     return JobFailure(job.id, job.attempt, error_type, message, retry_at_ms, log, "lost")

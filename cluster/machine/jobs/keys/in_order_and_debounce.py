@@ -24,7 +24,7 @@ from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_IN_STRICT_ORDER,
     JobGroup,
 )
-from cluster.machine.time.correct_one_timestamp import is_named
+from cluster.machine.time.correct_one_timestamp import is_user_chosen
 from cluster.machine.time.replicated_timers import DUE
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def _create(
 
 def _wait_ms(state: State, group: JobGroup) -> int:
     """Return the job's queue timeout, or 0 if it has no expiry or an absolute one."""
-    if not group.expires_at_ms or is_named(group.expires_at_ms):
+    if not group.expires_at_ms or is_user_chosen(group.expires_at_ms):
         return 0
     return max(group.expires_at_ms - max(group.run_at_ms, state.now_ms), 1)
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.machine.feature_level_support import CORRECTIONS
+from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import KeySet
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 def loses_places(state: State, job_id: int) -> bool:
     """Return whether a cost correction would wrongly free the job's concurrency slot. Below level
-    CORRECTIONS that happens to the only job of a key value. A node that loads a snapshot would
+    LEVEL_7 that happens to the only job of a key value. A node that loads a snapshot would
     count the slot again and diverge."""
     tables, row = state.tables, state.tables.job_keys.jobs.get(job_id)
-    if state.level >= CORRECTIONS or row is None or row.jobs > 1:
+    if state.level >= LEVEL_7 or row is None or row.jobs > 1:
         return False
     alone = [place.subject for place in row.places if place.jobs + place.sets == 1]
     limits = map(tables.limits.of_key, alone)
@@ -48,7 +48,7 @@ def correct_cost(state: State, command: CorrectCost, effects: Effects) -> Result
     if old is None:
         return Rejected.UNKNOWN_KEY
     keys = tuple(replace(key, cost=command.cost) if key is old else key for key in key_set.keys)
-    if state.level >= CORRECTIONS:
+    if state.level >= LEVEL_7:
         tables.job_keys.change(job.id, replace(key_set, keys=keys))
     else:  # the old behaviour, which may free the job's concurrency slot
         tables.job_keys.drop(job.id)

@@ -4,7 +4,7 @@ An idempotency key stores the result of one submission. A unique key identifies 
 outlives it by its TTL. Both are replicated, so they survive a failover.
 
 A cache key is a unique key that outlives its job only if the job has completed. Its stored form
-ends with `CACHED`, which the API writes from level ISOLATION on.
+ends with `CACHED`, which the API writes from level 12 on.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import ISOLATION, RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.keys.outbox_deduplication import COUNTED, Relays
 
@@ -63,14 +63,14 @@ def find_request(state: State, command: SubmitJobs) -> Submitted | Rejected | No
 
 
 def _is_counted(state: State, command: SubmitJobs) -> bool:
-    return command.request_key.startswith(COUNTED) and state.level >= RELAYS
+    return command.request_key.startswith(COUNTED) and state.level >= LEVEL_10
 
 
 def remember_request(state: State, command: SubmitJobs, result: Submitted) -> None:
     if _is_counted(state, command):
         state.tables[Relays].remember(command.request_key, result)
         return
-    if not (command.request_ttl_ms or command.groups) and state.level >= ISOLATION:
+    if not (command.request_ttl_ms or command.groups) and state.level >= LEVEL_12:
         return  # The client only asked whether the key is known. A retry must find it unused.
     expires_ms = max(state.now_ms + command.request_ttl_ms, 1)  # 0 would mean never
     state.tables.requests[command.request_key] = KeyRecord(

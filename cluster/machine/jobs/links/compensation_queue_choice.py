@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.workers import remembered_pools
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def with_queue(state: State, undo: Callback, queue: str) -> Callback:
     if (
         spec.queue not in (DEFAULT, tenant + DEFAULT)
         or spec.queue == queue
-        or state.level < RELAYS
+        or state.level < LEVEL_10
         or remembered_pools.have_served(state, spec.queue, spec.name)
         or not remembered_pools.have_served(state, queue, spec.name)
     ):

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import RELAYS
+from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Steps, at_once, in_steps
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -102,7 +102,7 @@ def submit_linked(
         if result.ids is not None:  # some ids may be of existing jobs that hold the unique keys
             new = [i for i in result.ids[at : at + len(group.payloads)] if i >= first_new]
             ids = range(min(new), max(new) + 1) if new else range(0)
-            if ids and state.level >= RELAYS:
+            if ids and state.level >= LEVEL_10:
                 first_new = ids.stop
         at += len(group.payloads)
         if ids:

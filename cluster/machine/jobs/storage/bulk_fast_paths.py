@@ -22,7 +22,7 @@ from itertools import chain, groupby, pairwise, repeat
 from operator import sub
 from typing import TYPE_CHECKING, Generic, NamedTuple, ParamSpec, TypeVar
 
-from cluster.machine.base.feature_levels import ISOLATION
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.command_results import Undone
 from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
@@ -229,7 +229,7 @@ def cancel(state: State, command: CancelJobs, effects: Effects) -> list[int] | N
         )
         effects.jobs_finished.add_lazy_run(ended.first(), len(ids), ended)
     # Queues must become idle in the order of the command, because the oldest idle one is removed.
-    is_descending = job_ids[0] > job_ids[-1] and state.level >= ISOLATION
+    is_descending = job_ids[0] > job_ids[-1] and state.level >= LEVEL_12
     for block, ids in runs[::-1] if is_descending else runs:
         block.spec_row.jobs -= len(ids)
         if not block.spec_row.jobs:

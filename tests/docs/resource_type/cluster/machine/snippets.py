@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.feature_levels import HOLDS
+from cluster.machine.base.feature_levels import LEVEL_9
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
 from cluster.schedule_timing_types import Count, Ms
 
@@ -37,4 +37,4 @@ def snippets(state: State) -> Snippets:
     return state.tables[Snippets]
 
 
-RESOURCE_TYPE = named_resource_type("snippet", HOLDS + 1, Snippets, PutSnippet, DeleteSnippet)
+RESOURCE_TYPE = named_resource_type("snippet", LEVEL_9 + 1, Snippets, PutSnippet, DeleteSnippet)
