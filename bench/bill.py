@@ -86,7 +86,7 @@ def sum_up(path: Path) -> None:
     """As a node does in its idle time; the sums of the first day are those of all."""
     store = Store(path, 0)
     chunks, first_ms = store.db.execute("SELECT count(*), min(finished_ms) FROM chunk").fetchone()
-    for found in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
+    for found in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
                 hourly_and_daily_totals.write_totals(store.db, *found)

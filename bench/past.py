@@ -111,7 +111,7 @@ def sum_up(path: Path) -> None:
     """The sums that a node makes in its idle time. Those of one whole day stand for all that come
     after it: they are alike, and what is read for an answer is as much."""
     store = Store(path, 0)
-    for found in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
+    for found in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
                 hourly_and_daily_totals.write_totals(store.db, *found)

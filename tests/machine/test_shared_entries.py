@@ -68,7 +68,7 @@ class Node:
         past = {i: store.find(i) for i, view in jobs.items() if view is None}
         listed, _ = store.page(Query(), state.next_job_id, 10_000)
         counts = Counter[tuple[str, str]]()
-        for step in hourly_and_daily_totals.Totals(store.db, store.chunk).steps():
+        for step in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
             for (_, key), total in step[2].items() if step else ():
                 counts[key.kind, key.status] += total.jobs
         return {

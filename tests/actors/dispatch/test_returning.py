@@ -17,7 +17,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.time.correct_one_timestamp import unnamed
+from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.machine.undo.log import BeginUndo, Undo
 
 CUSTOMERS = [KeySet((JobKey("customer", name),)) for name in ("ann", "bob", "eve")]
@@ -93,7 +93,7 @@ def test_a_purge_is_taken_back_before_what_came_since(
 def test_a_job_that_may_wait_for_so_long_is_as_much_younger_as_it_was_away() -> None:
     """Its retries may wait for as long as lies between the two moments."""
     node = Node()
-    node.submit([0], expires_at_ms=unnamed(60_000))
+    node.submit([0], expires_at_ms=mark_as_computed(60_000))
     (job,) = node.state.tables.jobs.values()
     waits_ms, undo_id = job.extra.expires_at_ms - job.run_at_ms, node.cancel([job.id])
     node.now_ms += 30_000
