@@ -15,7 +15,7 @@ class ClusterPart(Struct, forbid_unknown_fields=True):
     """`wires`: nodes talk through proxies that can cut; `segment`: each has a network namespace,
     and cables that can be pulled; `clock_bound_s`: the jump of a clock that is believed; `disk_mb`:
     all data is on a file system of that size, which can be filled; `latecomers`: so many workers
-    that report what they have long lost (see latecomer.py)."""
+    that report results of jobs that they lost long ago (see programs/late_worker.py)."""
 
     nodes: int = 3
     workers: int = 2
