@@ -225,7 +225,11 @@ def http(
 
 
 class _HttpSensor(Sensor[Any]):
-    """Wraps the body in a tuple while it checks, because null and false are valid bodies."""
+    """The sensor that `http` returns.
+
+    Its check wraps the response's body in a tuple. Null and false are valid bodies, but a check
+    that returned them would keep the job waiting.
+    """
 
     def __init__(
         self, url: str, headers: Mapping[str, str] | None, until: Callable[[Any], object] | None
@@ -285,7 +289,11 @@ def schedule_run(
 
 
 class _RunSensor(Sensor[list["RunDate"]]):
-    """Asks through the application's async or blocking client, depending on the caller."""
+    """The sensor that `schedule_run` returns.
+
+    It queries the cluster with the application's async client in `wait`, and with its blocking
+    client in `wait_sync`.
+    """
 
     def __init__(
         self, app: Scheduler, schedule_id: str, when: date | None, fail_fast: bool
