@@ -19,8 +19,11 @@ INSTRUCTIONS = (
 
 
 class Tool(NamedTuple):
-    """`body`: the fields of the request body that the schema shows, separated by spaces.
-    `arguments`: descriptions that replace those in `ARGUMENTS`."""
+    """The description and argument settings of a tool that the server lists by default.
+
+    `body` names the fields of the request body that the schema shows, separated by spaces.
+    `arguments` has descriptions that replace the defaults in `ARGUMENTS`.
+    """
 
     description: str
     body: str = ""

@@ -25,7 +25,7 @@ ANSWER_CHARACTERS_MAX = 100_000  # A longer response would fill the assistant's 
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declares the command."""
+    """Adds the options and the handler of `quorate mcp` to the parser."""
     command(parser, run)
     option(parser, "--write", action="store_true", help="also offer tools that change the cluster")
     option(
@@ -35,7 +35,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Serves on standard input and output until they are closed."""
+    """Runs `quorate mcp`, which serves on standard input and output until they are closed."""
     try:
         import mcp.server.stdio  # noqa: F401
     except ImportError:
@@ -59,7 +59,9 @@ class Operation(NamedTuple):
 
 
 def operations(document: Mapping[str, Any], *, writes: bool) -> Iterator[Operation]:
-    """Yields the operations that can be tools. Streams and downloads cannot."""
+    """Yields the API operations that can be offered as tools, which excludes streams and
+    downloads.
+    """
     schemas = document["components"]["schemas"]
     for path, methods in document["paths"].items():
         for method, spec in methods.items():
@@ -99,8 +101,10 @@ def _operation(
 def _simplified(
     properties: Mapping[str, Any], tool: Tool, schemas: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Returns the arguments of a common tool, each with a description. Rare arguments are left out
-    of the schema to keep it short, but the cluster still accepts them."""
+    """Returns the argument schemas of a tool that is listed by default, each with a description.
+
+    Rare arguments are left out to keep the schema short, but the cluster still accepts them.
+    """
 
     def described(name: str, schema: Mapping[str, Any]) -> dict[str, Any]:
         text = tool.arguments.get(name) or ARGUMENTS.get(name) or schema.get("description")
@@ -155,7 +159,7 @@ def _moved(schema: Any) -> Any:
 
 
 async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> None:
-    """Serves until standard input ends."""
+    """Runs the MCP server until its standard input ends."""
     import msgspec
     from mcp import types
     from mcp.server import Server
