@@ -40,7 +40,7 @@ def instrument(*, tracer_provider: Any = None, meter_provider: Any = None) -> No
 
 
 def _parent(traceparent: str) -> Parent:
-    """Returns the parent context for a traceparent. An empty one starts a new trace."""
+    """Returns the parent context for a traceparent. An empty traceparent starts a new trace."""
     return _propagator.extract({"traceparent": traceparent}, Parent())
 
 

@@ -154,8 +154,9 @@ def _header(context: Context) -> str:
 
 
 def _span(operation: str, name: str, about: dict[str, Any], header: str | None = None) -> Any:
-    """Returns a span as a context manager. With `header`, it is this process's root span in the
-    trace."""
+    """Returns a new Sentry span as a context manager. If `header` is given, the span is this
+    process's root span in the trace.
+    """
     about = {"messaging.system": "quorate", **about}
     if RELEASE >= (3,):
         about |= {"sentry.op": operation, "sentry.origin": ORIGIN}
