@@ -204,8 +204,11 @@ def _aware(timestamp: datetime) -> datetime:
 
 
 def open_transactions() -> list[str]:
-    """Returns the aliases of the databases with an open transaction. Transactions of Django's
-    `TestCase` count only if there are no others, and then only one of them."""
+    """Returns the aliases of the databases with an open transaction.
+
+    Transactions that Django's `TestCase` opened are ignored. If there are no other transactions,
+    the result has one of the test's databases, preferably the default database.
+    """
     open_ones = [each for each in connections.all(initialized_only=True) if each.in_atomic_block]
     own = [
         each.alias
@@ -279,7 +282,9 @@ class Written(Struct):
 
 
 def written_result(alias: str, result_id: str, backend: str) -> Any:
-    """Returns the result of a task whose job is waiting or refused in the outbox, or None."""
+    """Returns the `TaskResult` of a task whose job is still in the outbox, either waiting or
+    refused. Returns None if the outbox has no such job.
+    """
     if not result_id.isalnum():
         return None
     with connections[alias].cursor() as cursor:

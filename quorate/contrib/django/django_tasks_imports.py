@@ -11,8 +11,9 @@ PACKAGE = next((name for name in ("django.tasks", "django_tasks") if find_spec(n
 
 
 class _Blank(type):
-    """A metaclass whose classes have every attribute, because importers read members of these
-    names."""
+    """The metaclass of the placeholder `Nothing`. Reading an unknown attribute returns the class
+    itself, because other modules read members of the names that the placeholder stands for.
+    """
 
     def __getattr__(cls, name: str) -> Any:
         if name.startswith("__"):
@@ -56,6 +57,7 @@ normalize_json = (
 
 
 def signal(name: str) -> Any:
-    """Returns the signal `task_enqueued`, `task_started` or `task_finished`. Its module is imported
-    late, because it depends on the others."""
+    """Returns the signal `task_enqueued`, `task_started` or `task_finished`. The `signals` module
+    is imported late, because it depends on the other modules of the tasks API.
+    """
     return _of("signals", name)

@@ -86,8 +86,9 @@ async def result_of(client: Client, view: JobView, task: Any, backend: str) -> A
 
 
 async def _errors(client: Client, view: JobView, events: Sequence[TimelineEvent]) -> list[Any]:
-    """Returns one error for each failed attempt, or for the event that ended the job without
-    one."""
+    """Returns a `TaskError` for each failed attempt, or for the event that ended the job without an
+    attempt.
+    """
     ends = [each for each in events if each.event in ENDS]
     if not ends:
         return []
@@ -99,8 +100,11 @@ async def _errors(client: Client, view: JobView, events: Sequence[TimelineEvent]
 
 
 def _error(detail: str, log: str) -> Any:
-    """Builds a `TaskError`. `detail` starts with the exception's class name, and the traceback at
-    the end of the log has its dotted path."""
+    """Builds the `TaskError` of a failed attempt.
+
+    `detail` starts with the exception's class name. The dotted path of that class is taken from the
+    traceback at the end of `log`.
+    """
     name, _, message = detail.partition(": ")
     path = f"builtins.{name}" if hasattr(builtins, name) else "quorate.errors.JobFailed"
     found = re.findall(rf"^((?:\w+\.)*{re.escape(name)})(?::|$)", log, re.MULTILINE)

@@ -30,7 +30,9 @@ def scheduler_for(options: Options) -> Scheduler:
 
 
 def clusters() -> dict[str, Scheduler]:
-    """Returns the Scheduler of each Quorate backend by alias, or else one for QUORATE_NODES."""
+    """Returns the Scheduler of each Quorate backend, by alias. If the project has no such backend,
+    returns a single Scheduler for QUORATE_NODES.
+    """
     from .backend import TaskBackend
     from .django_tasks_imports import task_backends
 

@@ -78,8 +78,10 @@ def _hash_of(name: str) -> str:
 
 
 def find_task(name: str) -> Any:
-    """Returns the task with this dotted path, or None. Any submitter can choose a name, so the name
-    never causes an import of its own."""
+    """Returns the task with this dotted path, or None.
+
+    Any submitter can choose the name, so the name never decides which module is imported.
+    """
     module, _, attribute = name.rpartition(".")
     found: Any = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     if issubclass(type(found), Task) and found.module_path == name:
@@ -117,8 +119,9 @@ def loaded() -> dict[str, Any]:
 
 @lru_cache(maxsize=1)
 def _loaded(modules: int) -> dict[str, Any]:
-    """Scans for tasks that are defined at their own dotted path. `modules` is only the cache
-    key."""
+    """Returns the tasks in the imported modules, by dotted path. A task counts only in the module
+    that defines it. `modules` is only the cache key.
+    """
     return {
         value.module_path: value
         for name, module in list(sys.modules.items())

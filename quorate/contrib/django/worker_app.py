@@ -28,8 +28,11 @@ from .task_payloads_and_discovery import tasks
 
 
 class _Hooks(Hooks):
-    """Runs the hooks of all member applications, and the outbox relays. Child processes call each
-    application's process hooks themselves, so here those run when the worker starts."""
+    """Runs the hooks of all the project's applications, and the outbox relays.
+
+    A child process calls each application's process hooks itself. This class therefore calls the
+    process hooks only when the worker starts and stops.
+    """
 
     def __init__(self, app: Scheduler, members: Sequence[Scheduler]) -> None:
         super().__init__()
@@ -156,7 +159,10 @@ def _schedulers() -> Iterator[Scheduler]:
 
 
 def _scheduler_of(value: Any, module: str) -> Scheduler | None:
-    """Inspects only the type of the value, so that Django's lazy objects are not evaluated."""
+    """Returns the Scheduler that `value` is or provides, or None.
+
+    Only the type of the value is inspected, so that Django's lazy objects are not evaluated.
+    """
     kind = type(value)
     if not issubclass(kind, Scheduler):
         give = getattr(kind, "__quorate_scheduler__", None)
