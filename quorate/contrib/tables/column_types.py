@@ -53,7 +53,7 @@ class Column(NamedTuple):
 
 
 class Inexact(ValueError):
-    """The value is of the right type, but the column would change it."""
+    """Raised for a value that has the right type, but that the column cannot store exactly."""
 
 
 # Whole type names, without the part in parentheses.
@@ -204,7 +204,7 @@ def _number(value: Any) -> Decimal:
 
 
 def _places(number: Decimal) -> int:
-    """Return the decimal places without trailing zeros. The result is negative for 1200."""
+    """Return the number of decimal places, ignoring trailing zeros. For 1200, it is -2."""
     return -int(number.normalize(_UNROUNDED).as_tuple().exponent)
 
 
@@ -271,7 +271,10 @@ def _datetime(value: Any) -> datetime:
 
 
 def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
-    """Check the digits after the second. Python drops nanoseconds, so such values stay text."""
+    """Return the parsed time, or raise Inexact if the column would lose fractional seconds.
+
+    Python drops nanoseconds, so a value with more than six fractional digits is returned as text.
+    """
     found = _LONG_FRACTION.search(str(value))
     more = found[1] if found else ""
     if len(f"{parsed.microsecond:06}{more}".rstrip("0")) > kind.fraction:

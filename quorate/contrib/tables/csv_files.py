@@ -42,11 +42,16 @@ _GROUPED = r"-?[1-9][0-9]{0,2}\.[0-9]{3}"
 
 
 class AmbiguousNumber(Exception):
-    """The arguments are a column, and a value in it that may be a thousand times greater."""
+    """Raised for a number such as 1.234, whose point may be a decimal or a thousands separator.
+
+    The exception's arguments are the column's name and the value.
+    """
 
 
 class _Cast(NamedTuple):
-    """An expression, and the aggregate condition under which it changes no value."""
+    """An SQL cast of a text column, with an aggregate condition that holds if the cast is
+    lossless.
+    """
 
     value: str
     condition: str
@@ -174,7 +179,10 @@ class CSV(NamedTuple):
 
 
 class _Shape(NamedTuple):
-    """How to read a UTF-8 file. `optional` is a nameless last column, dropped if it is empty."""
+    """The layout of a CSV file in UTF-8: its delimiter, header and column names.
+
+    `optional` names a last column that has no heading. That column is dropped if it is empty.
+    """
 
     path: Path
     delimiter: str
@@ -191,7 +199,10 @@ class _Shape(NamedTuple):
 
 
 def relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> str:
-    """Return a query for the file's rows. `folder` takes a copy if DuckDB cannot read the file."""
+    """Return a query for the file's rows.
+
+    If DuckDB cannot read the file as it is, a cleaned copy is written to `folder`.
+    """
     if file.decimal not in ("", *NUMBER):
         raise ValueError(f"`decimal` must be '.' or ',', not {file.decimal!r}.")
     if file.skip < 0:
@@ -243,10 +254,11 @@ def _relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> s
 
 
 def _starts_plainly(shape: _Shape) -> bool:
-    """Return whether DuckDB can be trusted with the lines before the first row.
+    """Return whether DuckDB will correctly parse the lines before the first row.
 
-    It takes the first line break for the file's line ending. If that one is inside a heading, or
-    differs from the others, DuckDB finds no rows and reports no error."""
+    DuckDB assumes that the first line break is the file's line ending. If that line break is inside
+    a heading, or differs from the later ones, DuckDB finds no rows and reports no error.
+    """
     with _text(shape.path) as lines:
         start = list(islice(lines, shape.skip + 2))
     endings = {line[len(line.rstrip("\r\n")) :] for line in start} - {""}
@@ -269,9 +281,10 @@ def _raw(shape: _Shape) -> str:
 
 
 def _rewritten(shape: _Shape, clean: Path) -> _Shape:
-    """Find the fault in a file that DuckDB cannot read, or else copy it into a plain form.
+    """Copy a file that DuckDB cannot read to `clean` as standard CSV, and return the copy's shape.
 
-    Mixed line endings and lines of spaces are no faults."""
+    Raises Malformed for a broken line. Mixed line endings and lines of spaces are accepted.
+    """
     width = len(shape.names)
     with clean.open("w", encoding="utf-8", newline="") as target:
         target.write("," * (width - 1) + "header\n")
@@ -463,7 +476,9 @@ _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
 class Record(NamedTuple):
-    """`line` is the line on which the record starts. An unquoted empty cell is None."""
+    """One parsed CSV record. `line` is the line on which it starts. An unquoted empty cell
+    is None.
+    """
 
     line: int
     cells: list[str | None]
@@ -474,7 +489,7 @@ class Record(NamedTuple):
 
 
 class Malformed(ValueError):
-    """The message starts with the number of the line."""
+    """Raised for a CSV file that cannot be parsed. The message starts with the line number."""
 
 
 def records(lines: Iterable[str], delimiter: str, first_line: int = 1) -> Iterator[Record]:

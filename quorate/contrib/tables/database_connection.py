@@ -126,7 +126,9 @@ class Store(ABC):
         return Kind("decimal")
 
     def has_type(self, type_name: str) -> bool:
-        """Return whether a new column can have this type from a database of the same product."""
+        """Return whether a new column can reuse this type name from a source of the same database
+        product.
+        """
         return False
 
     def stored_name(self, name: str) -> str:
@@ -150,7 +152,9 @@ class Store(ABC):
         return []
 
     def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
-        """Find converted values that this database would still change. Maps index to reason."""
+        """Return the index of each converted value that this database would not store exactly,
+        mapped to the reason.
+        """
         return {}
 
     @abstractmethod
@@ -177,8 +181,11 @@ class Store(ABC):
         return int(self.ask(f"SELECT count(*) FROM {relation} AS r")[0][0])
 
     def is_ordered(self, statement: str, *values: Any) -> bool:
-        """Return whether to run one query for each batch. That needs an index in the statement's
-        order, and is useful where a long-running reader would block writers."""
+        """Return whether the statement should be read page by page, with one query for each batch.
+
+        Paging needs an index in the statement's order. It is useful where a long-running reader
+        would block writers.
+        """
         return False
 
     def stream(self, statement: str, values: Sequence[Any], size: int) -> Iterator[list[Row]]:
@@ -497,9 +504,11 @@ def _comparable(text: str | None) -> Any:
 
 
 class PostgreSQLStore(Store):
-    """Keeps no state in the server's session, which a pooler may hand to other clients.
+    """A connection to PostgreSQL.
 
-    Every statement runs in a transaction with local settings, and no statement is prepared."""
+    It keeps no state in the server's session, which a pooler may hand to other clients. Every
+    statement runs in a transaction with local settings, and no statement is prepared.
+    """
 
     mark = "%s"
     overriding = "OVERRIDING SYSTEM VALUE"
@@ -620,7 +629,9 @@ class PostgreSQLStore(Store):
         return self.ask(f"SELECT to_regtype({MARK})", type_name)[0][0] is not None
 
     def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
-        """Ask the server about the types that round or cut their input, such as money."""
+        """Ask the server which values the column would round or truncate, as the type money
+        does.
+        """
         wider = next((to for like, to in self.WIDER if re.fullmatch(like, column.type)), "")
         if column.kind.name != "other" or not wider:
             return {}

@@ -31,9 +31,10 @@ REJECTS = ".rejected.csv"  # appended to the name of the target file
 
 @contextmanager
 def source_file(source: str | CSV, wanted: WantedKind) -> Iterator[tuple[Store, Place]]:
-    """Open a file as a DuckDB relation.
+    """Open a file as a DuckDB relation, and yield its `Store` and `Place`.
 
-    The place's `shown` omits the file name, so that next month's file continues the same load."""
+    `Place.shown` omits the file name, so that next month's file continues the same load.
+    """
     file = source if isinstance(source, CSV) else CSV(source)
     with OwnFolder("quorate-load-") as folder:
         if "://" in file.path:
@@ -108,7 +109,10 @@ class TargetFile:
         self.table.rejects_label = f"the file {self._path.name}{REJECTS}"
 
     def fill(self, reader: Reader, store: Store, place: Place) -> int | None:
-        """Let a DuckDB source export its rows itself, which is many times faster than Python."""
+        """Let a DuckDB source export its rows itself, which is many times faster than Python.
+
+        Returns the number of rows, or None if the source cannot export them.
+        """
         if reader.needs_json or not isinstance(store, DuckDBStore):
             return None
         count = self._export(store, place.relation)

@@ -137,7 +137,8 @@ class Load:
         self._rejected += len(batch.rejects)
         if batch.rejects and not self._reason:
             reason = batch.rejects[0].reason
-            self._reason = reason.encode(errors="backslashreplace").decode()  # It is logged.
+            # Escape lone surrogates, because the reason is logged.
+            self._reason = reason.encode(errors="backslashreplace").decode()
 
     def _report_end(self, earlier: int) -> None:
         self._log(

@@ -85,7 +85,10 @@ class Rows:
         return self._fitted(batch) if rows else batch
 
     def finish(self) -> None:
-        """Create the target of an empty source. With a transform, its columns are unknown."""
+        """Create the target table if the source had no rows.
+
+        With a transform, the columns are unknown, so no table is created.
+        """
         if not self._columns and not (self._transform or self._transform_batch):
             self._learn([column.name for column in self._source], lambda name: ())
 
@@ -125,7 +128,10 @@ class Rows:
             )
 
     def _distinct(self, parts: list[RowDict]) -> list[RowDict]:
-        """Refuse parts with the same key, because only the last of them would remain."""
+        """Return the rows that a transform made from one source row.
+
+        Raises LoadRefused if two rows have the same key, because they would overwrite each other.
+        """
         keys = {tuple(part.get(name) for name in self._key) for part in parts}
         if self._key and len(keys) < len(parts):
             raise LoadRefused(

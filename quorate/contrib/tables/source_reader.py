@@ -85,7 +85,9 @@ class Reader:
         return found[0][0] if found else None
 
     def format_examples(self, name: str, since: str) -> list[str]:
-        """Return a value for each format among the textual timestamps from `since` on."""
+        """Return one example of each timestamp format in a text column, from the value
+        `since` on.
+        """
         column = quoted(name)
         found = self._store.ask(
             f"SELECT min({column}) FROM {self._relation} AS r WHERE {column} >= {MARK} GROUP BY "
@@ -103,9 +105,12 @@ class Reader:
         return tuple(row[at] for at in self._places[: len(self._order.by)])
 
     def locator(self, rows: Sequence[Row]) -> str | None:
-        """Return text with which `located` finds these consecutive rows again, if it can.
+        """Return a string with which `located` can read these consecutive rows again, or None if
+        their position cannot be encoded.
 
-        A single row is found by its key if it has one, because a correction changes `by`."""
+        A single row is identified by its key, if there is one, because correcting the row changes
+        its `by` columns.
+        """
         for names in (self._key if len(rows) == 1 else (), self._sorted, self._order.by):
             low, high = ([row[self._names.index(n)] for n in names] for row in (rows[0], rows[-1]))
             if names and incremental_cursors.can_encode([*low, *high]):
@@ -140,7 +145,9 @@ class Reader:
         yield from self._checked(found)
 
     def _after(self, names: Sequence[str], sign: str) -> str:
-        """Return the query for the rows after a place, with one parameter for each name."""
+        """Return the query for the rows after a cursor position, with one parameter for
+        each name.
+        """
         condition = f" WHERE {self._compared(names, sign)}" if names else ""
         return f"{self.select}{condition} {self._order_by()}"
 
@@ -153,8 +160,11 @@ class Reader:
         return "ORDER BY " + ", ".join(f"r.{quoted(name)}" for name in self._sorted)
 
     def _pages(self, statement: str, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
-        """Yield the rows page by page. Each query starts at the last row of the previous page.
-        Otherwise a second row with the same values would be skipped unnoticed."""
+        """Yield the rows page by page, with one query for each page.
+
+        Each query starts at the last row of the previous page. If it started after that row, a
+        second row with the same values would be skipped unnoticed.
+        """
         rows = list(self._store.ask(f"{statement} LIMIT {size}", *start))
         following = self._after(self._sorted, ">=") + f" LIMIT {size + 1}"
         while rows:

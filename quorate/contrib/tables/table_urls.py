@@ -95,7 +95,11 @@ def duckdb() -> Any:
 def open_duckdb(
     path: str, *, creates: bool = False, writes: bool = False, waits: bool = True
 ) -> Store:
-    """Open a DuckDB file. A process that writes locks out all others, so this waits for it."""
+    """Open a DuckDB file.
+
+    A process that writes to the file locks out all others. With `waits`, this function waits up to
+    OPEN_SECONDS for the lock.
+    """
     library = duckdb()
     if not creates and not Path(path).exists():
         raise QuorateError(f"The DuckDB file {path} does not exist.")

@@ -55,7 +55,10 @@ class Progress(NamedTuple):
 
 
 class Target:
-    """One load into one table. With `replaces`, rows collect in a spare table until `publish`."""
+    """Writes the rows of one load into a table.
+
+    With `replaces`, the rows are collected in a spare table until `publish` is called.
+    """
 
     def __init__(
         self, store: Store, table: str, name: str, key: Sequence[str], *, replaces: bool = False
@@ -175,7 +178,11 @@ class Target:
             )
 
     def _retrying(self, work: Callable[[], T], *, is_first: bool = False) -> T:
-        """Retry after a conflict. With `is_first`, another load may create the same table."""
+        """Call `work`, and retry it after a transaction conflict.
+
+        With `is_first`, row errors are retried too, because another load may be creating the same
+        table.
+        """
         store, count = self.store, 0
         passing = (*store.conflicts, *(store.row_errors if is_first else ()))
         while True:
@@ -203,7 +210,9 @@ class Target:
         return _named(columns, self.store.stored_name(name))
 
     def keeps_type(self, existing: Sequence[Column], column: Column) -> bool:
-        """Return whether a column from the same database product has the same type here."""
+        """Return whether the target has, or will get, exactly the type of this source column. The
+        source must be the same database product.
+        """
         found = self.matching(existing, column.name)
         return found.type == column.type if found else self.store.has_type(column.type)
 
@@ -298,7 +307,9 @@ class Target:
                 return now
 
     def rewrite(self, batch: Batch, locator: str, locate: Locate) -> None:
-        """Commit rows that were read again, and remove their old rejections with them."""
+        """Commit rejected rows that were read again, and delete their old rejections in the same
+        transaction.
+        """
         while not self._attempt(batch, None, locate, locator):
             pass
 
@@ -310,7 +321,10 @@ class Target:
     def _attempt(
         self, batch: Batch, progress: Progress | None, locate: Locate, retried: str | None = None
     ) -> bool:
-        """Return False if the table refused a row. That row is then among the rejects."""
+        """Try once to commit the batch, and return whether that succeeded.
+
+        If the table refuses a row, that row is moved to `batch.rejects`.
+        """
         try:
             self._retrying(lambda: self._write(batch, progress, locate, retried))
         except self.store.row_errors:

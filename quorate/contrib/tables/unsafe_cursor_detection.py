@@ -34,7 +34,7 @@ class CursorChecks:
         self.last: Any = None
 
     def start(self, cursor: Place) -> Place:
-        """Check the source, and return the place at which reading starts."""
+        """Check the source, and return the cursor position at which reading starts."""
         self._check_declaration()
         name, reader = self._name, self._reader
         self.last = reader.extreme(name, "DESC")
@@ -70,7 +70,10 @@ class CursorChecks:
         return start
 
     def advanced(self, rows: Sequence[Row]) -> Place | None:
-        """Return the cursor after this batch, or None to keep it. It never enters the future."""
+        """Return the cursor after this batch, or None to keep the current cursor.
+
+        A row whose timestamp is in the future never advances the cursor.
+        """
         for row in reversed(rows):
             place = self._reader.place_of(row)
             if not incremental_cursors.is_future(place[0], self._per_second):
@@ -201,13 +204,16 @@ class CursorChecks:
 
 
 def _format_of(text: str) -> tuple[str, str, int]:
-    """Return the separator and the zone. Before "Z", the length of the fraction matters too."""
+    """Return the format of a textual timestamp: its date-time separator, zone suffix and length.
+
+    The length is 0 unless the zone is "Z", where the length of the fraction affects the order.
+    """
     zone = re.sub(r"^[\d:.,]*", "", text[11:])
     return text[10:11], zone, len(text) if zone == "Z" else 0
 
 
 def _looks_sequential(first: Any, last: Any) -> bool:
-    """Return whether both are time-ordered ids, or padded numbers such as INV-0042."""
+    """Return whether both values are time-ordered ids, or padded numbers such as INV-0042."""
     first, last = (each.hex() if isinstance(each, bytes) else each for each in (first, last))
     if _ULID_OR_UUID.match(first) and _ULID_OR_UUID.match(last):
         return True
