@@ -97,9 +97,12 @@ class RestoreDrill(Drill):
         return ", ".join(f"{details[name]} {name.replace('_', ' ')}" for name in names)
 
     async def resample(self) -> str | None:
-        """Reads the sampled jobs again. A job that is equal in both live readings must be equal in
-        the backup. The restored cluster is read first, so that a change caused by time, such as
-        expiry, also shows in the live reading."""
+        """Reads the sampled jobs from the restored cluster, and again from the live cluster.
+
+        A job that is equal in both live readings must be equal in the backup. The restored cluster
+        is read first, so that a change caused by time, such as expiry, also shows in the live
+        reading.
+        """
         self.restored = await submit_and_sample_jobs.fetch(self.away, self.expected_jobs)
         self.later = await submit_and_sample_jobs.fetch(self.client, self.expected_jobs)
         self.later_counts = await submit_and_sample_jobs.counts(self.client)

@@ -75,7 +75,7 @@ class Drill:
 
     @property
     def live_only(self) -> bool:
-        """Whether jobs that only the history has are left out of the sample."""
+        """Whether the sample leaves out finished jobs, which exist only in the history."""
         return False
 
     async def compare(self) -> str | None:

@@ -107,8 +107,11 @@ def _failover(parser: argparse.ArgumentParser) -> None:
 
 
 def _region_failover(parser: argparse.ArgumentParser) -> None:
-    """Adds the options of the region failover drill. These commands have no environment variables,
-    because those of `failover` do other things."""
+    """Adds the options of the region failover drill.
+
+    Its kill and start commands cannot be set through environment variables, because the `failover`
+    drill uses those variables for commands that do something else.
+    """
     parser.add_argument(
         "--kill-command",
         required=True,
@@ -223,8 +226,11 @@ def _options(args: argparse.Namespace) -> Options:
 
 
 def _program(name: str, line: str) -> Sequence[str]:
-    """Parses a command option now, because an error after the leader is killed would be too
-    late."""
+    """Parses an option whose value is a command line. Raises UsageError if it is invalid.
+
+    This runs before the drill starts, because an error after the leader is killed would be too
+    late.
+    """
     from .kill_and_restart_leader import parse
     from .step import DrillError
 

@@ -37,7 +37,7 @@ class Options:
 
 
 class DrillContext:
-    """The state that the engine and the steps of one drill share."""
+    """The state that the runner and the steps of one drill share."""
 
     def __init__(
         self,

@@ -163,9 +163,13 @@ class Failover(Drill):
         return detail if now == leader else obstacle
 
     async def _start_again(self) -> tuple[str | None, Exception | None]:
-        """Runs the start command if a kill was begun, whichever node seems to lead. It is called
-        repeatedly, because right after a kill many tools still consider the node running. An error
-        is returned instead of raised, since something else may start the node."""
+        """Runs the operator's start command, and returns its output and its error.
+
+        The command runs only if a kill was begun, but then regardless of which node seems to lead.
+        The drill calls this method repeatedly, because right after a kill many tools still consider
+        the node running. An error is returned instead of raised, since something else may start the
+        node.
+        """
         words = self.context.options.start_command
         if self.killing is None or not words:
             return None, None
@@ -190,7 +194,9 @@ class Failover(Drill):
 
 
 def first_starts(runs: Iterable[Run], ids: Iterable[str]) -> list[float]:
-    """Returns the first start time of each of these jobs. Retries are irrelevant to gaps."""
+    """Returns the first start time of each of these jobs. Retries do not matter for measuring gaps
+    in service.
+    """
     began: dict[str, float] = {}
     wanted = set(ids)
     for run in runs:

@@ -32,8 +32,10 @@ def unchanged(before: Jobs, after: Jobs) -> list[str]:
 
 
 def unexpected_changes(before: Jobs, after: Jobs) -> list[str]:
-    """Compares users' jobs. Finished ones must be unchanged, and others may only have
-    progressed."""
+    """Compares two readings of users' jobs, and returns the differences that are not allowed.
+
+    A finished job must be unchanged. Any other job may only have progressed.
+    """
     return _each(before, after, _progress_differences)
 
 

@@ -46,10 +46,11 @@ def newest_backup(folder: Path) -> Path:
 
 
 def freeze(folder: Path, into: Path) -> None:
-    """Takes a snapshot of the newest backup in `folder` and the log after it. The cluster is not
-    really lost and keeps archiving its log, and later entries must not count.
+    """Captures the newest backup in `folder`, and the archived log after it, in the folder `into`.
 
-    Only files that may still grow are copied, a few of at most 64 MB. The others are linked.
+    The cluster is not really lost and keeps archiving its log, but the drill must not restore those
+    later entries. Only files that may still grow are copied, a few of at most 64 MB. The other
+    files are linked.
     """
     into.mkdir()
     backup = newest_backup(folder)
@@ -62,8 +63,11 @@ def freeze(folder: Path, into: Path) -> None:
 
 
 def _link(path: Path, into: Path) -> None:
-    """Links a complete file. A hard link survives the cluster's deleting it, but across file
-    systems only a symbolic link is possible."""
+    """Links a file that no longer grows into the folder `into`.
+
+    A hard link is preferred, because it stays valid if the cluster deletes the file. Across file
+    systems, only a symbolic link is possible.
+    """
     try:
         os.link(path, into / path.name)
     except OSError:
@@ -145,7 +149,7 @@ async def offline(*arguments: str) -> dict[str, Any]:
     finally:
         if process.returncode is None:
             process.kill()
-            await process.wait()  # it writes into a folder that is removed next
+            await process.wait()  # The process writes into a folder that is removed next.
     if process.returncode:
         raise DrillError(err.decode(errors="replace").strip() or f"{arguments[0]} failed")
     result: dict[str, Any] = msgspec.json.decode(out)

@@ -39,8 +39,11 @@ async def run(
     kind: type[Drill], client: Client, options: Options, print_progress: ProgressPrinter,
     began: Callable[[DrillContext], None] = lambda context: None,
 ) -> Report:  # fmt: skip
-    """Runs a drill and returns its report. `began` receives the context, with which it can abort.
-    Raises QuorateError if the drill could not start, in which case nothing was changed."""
+    """Runs a drill and returns its report.
+
+    The callback `began` receives the `DrillContext`, through which the caller can abort the drill.
+    Raises QuorateError if the drill could not start, in which case nothing was changed.
+    """
     queue = f"drill-{secrets.token_hex(4)}"
     report = Report(drill=kind.name, id=queue, summary=kind.summary, began=_now())
     if cell := await stay_in_cell(client):

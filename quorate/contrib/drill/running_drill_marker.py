@@ -84,7 +84,7 @@ async def until_withdrawn(client: Client, job_id: str) -> str:
             continue
         except NotFound:
             return "the job that marks the drill as running no longer exists"
-        if job.status == "failed":  # it has expired
+        if job.status == "failed":  # The marker job has expired.
             return "its time is up (--minutes)"
         if job.finished:
             return "the job that marks the drill as running was cancelled"
@@ -95,7 +95,7 @@ async def end_all(client: Client) -> dict[str, list[str]]:
     """Cancels every marker job and cleans up after killed drills. Returns their queues."""
     queues = []
     for job in await running_markers(client):
-        with contextlib.suppress(Conflict):  # it has ended meanwhile
+        with contextlib.suppress(Conflict):  # The job has ended meanwhile.
             await client.jobs.cancel(job.job_id)
         queues.append(job.queue)
     queues += sorted(await _forgotten(client) - set(queues))
@@ -104,6 +104,6 @@ async def end_all(client: Client) -> dict[str, list[str]]:
     if queues:  # The workers of a killed drill may still be running.
         for worker in await client.workers.list():
             if set(worker.queues) <= set(queues):
-                with contextlib.suppress(NotFound):  # it has left by itself
+                with contextlib.suppress(NotFound):  # The worker has left by itself.
                     await client.workers.drain(worker.worker_id)
     return {"queues": queues}

@@ -41,23 +41,29 @@ class Counts(NamedTuple):
 
     @property
     def present(self) -> int:
-        """Pending plus running jobs. They are summed because a restore retries running jobs."""
+        """The number of pending and running jobs. They are counted together because a restore
+        retries running jobs.
+        """
         return sum(self.live.values())
 
     @property
     def unended(self) -> int:
-        """Jobs submitted or revived, minus jobs ended, since the cluster was created."""
+        """The number of jobs submitted or revived since the cluster was created, minus the number
+        of jobs that have ended.
+        """
         ended = sum(self.totals[name] for name in ("completed", "failed", "cancelled", "skipped"))
         return self.totals["submitted"] + self.totals["revived"] - ended
 
     @property
     def unaccounted(self) -> int:
-        """Jobs that neither ended nor are present. This should always be 0."""
+        """The number of jobs that have neither ended nor are pending or running. It should be 0."""
         return self.unended - self.present
 
     @property
     def buried(self) -> int:
-        """Jobs that failed permanently and were not retried, since the cluster was created."""
+        """The number of jobs that have failed permanently and were not retried, since the cluster
+        was created.
+        """
         return self.totals["failed"] - self.totals["revived"]
 
     @property

@@ -1,7 +1,7 @@
 """The tasks of a drill's workers. Their names start with `drill.`, so no other worker gets them.
 
-Each start and end is recorded in the journal. The drill runs on the same machine, so it never
-compares the clocks of different machines.
+Each start and end is recorded in the attempt log (`worker_attempt_log`). The drill runs on the same
+machine, so it never compares the clocks of different machines.
 """
 
 from __future__ import annotations

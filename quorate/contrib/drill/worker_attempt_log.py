@@ -31,7 +31,7 @@ def worker_of(pid: int) -> str:
 
 
 def note(event: str, job_id: str, attempt: int, outcome: str = "") -> None:
-    """Appends an event, `begin` or `end`, to the journal."""
+    """Appends an event, `begin` or `end`, to the attempt log."""
     line = f"{event} {time.monotonic():.6f} {os.getpid()} {job_id} {attempt} {outcome}\n"
     file = os.open(os.environ[JOURNAL_VARIABLE], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     try:
@@ -41,7 +41,7 @@ def note(event: str, job_id: str, attempt: int, outcome: str = "") -> None:
 
 
 def read(file: Path) -> list[Run]:
-    """Returns the executions in the journal, in start order."""
+    """Returns the executions in the attempt log, in start order."""
     runs: list[Run] = []
     open_runs: dict[tuple[str, int, str], Run] = {}
     for line in file.read_text().splitlines() if file.exists() else ():

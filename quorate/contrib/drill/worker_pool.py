@@ -27,7 +27,7 @@ def environment(**more: str) -> Mapping[str, str]:
 
 
 class WorkerPool:
-    """The worker processes of one queue. Their logs and journal are in `folder`."""
+    """The worker processes of one queue. Their logs and the attempt log are in `folder`."""
 
     def __init__(self, folder: Path, nodes: Sequence[str], queue: str, cell: str = "") -> None:
         self._journal = folder / "journal"
@@ -68,7 +68,7 @@ class WorkerPool:
             await asyncio.sleep(POLL_SECONDS)
 
     def runs(self) -> list[Run]:
-        """Returns the executions recorded in the journal, in start order."""
+        """Returns the executions recorded in the attempt log, in start order."""
         return journal.read(self._journal)
 
     def running_on(self, worker: ChildProcess) -> set[str]:
