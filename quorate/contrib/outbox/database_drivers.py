@@ -87,8 +87,10 @@ def of_sqlite(connection: Any) -> Any:
 
 
 def of_postgresql(connection: Any) -> Any:
-    """Enables autocommit. It sets nothing in the server's session, which a pooler may share with
-    the application."""
+    """Configures a PostgreSQL connection for a relay, by enabling autocommit.
+
+    Nothing is set in the server's session, which a pooler may share with the application.
+    """
     connection.autocommit = True
     return connection
 

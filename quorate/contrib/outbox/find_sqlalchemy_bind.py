@@ -28,8 +28,11 @@ FLUSHES_ALWAYS = tuple(map(int, sqlalchemy.__version__.split(".")[:2])) >= (2, 1
 
 
 def executor_of(given: Any) -> Any:
-    """Returns what executes a statement in the outbox's database, inside the transaction of a
-    blocking connection or session. Raises TypeError if that database cannot be determined."""
+    """Returns the connection or session that executes statements in the outbox's database.
+
+    `given` is a blocking connection or session, and the result shares its transaction. Raises
+    TypeError if the database cannot be determined.
+    """
     session: Any = given() if isinstance(given, scoped_session) else given
     if not isinstance(session, Session):
         return session
@@ -61,9 +64,12 @@ def _declared_bind(binds: dict[Any, Any]) -> Any:
 
 
 def _routed_bind(session: Session) -> Any:
-    """Asks a custom `get_bind` where an INSERT goes: for each model that shares the metadata of the
-    outbox, or else for the outbox table. The recipe in SQLAlchemy's manual recognises a write by
-    `_flushing`, and others do by the type of the statement."""
+    """Returns the bind that a session's custom `get_bind` chooses for writes to the outbox.
+
+    `get_bind` is asked about an INSERT for each model that shares the outbox's metadata, or else
+    for the outbox table. The session's `_flushing` is set meanwhile: the recipe in SQLAlchemy's
+    manual recognises a write by that flag, while others use the type of the statement.
+    """
     declared = list(declared_tables)
     table = declared[0] if len(declared) == 1 else sqlalchemy.Table(TABLE, sqlalchemy.MetaData())
     was_flushing, session._flushing = session._flushing, True

@@ -115,8 +115,11 @@ class Relay:
             await client.close()
 
     def _close(self) -> None:
-        """Closes the connection. An unsettled batch is released first, as later jobs may wait for
-        it."""
+        """Closes the database connection.
+
+        If the relay was stopped before it recorded a batch's outcome, that batch is released first,
+        because later jobs may be waiting for it.
+        """
         if self._unsettled and self._is_stopped.is_set():
             with suppress(Exception):  # then the claim expires by itself
                 self._claims.abandon(self._unsettled)
@@ -215,8 +218,9 @@ class Relay:
             busy_at = loop.time()
 
     async def _take_over(self, call: Callable[..., Any]) -> Claim | None:
-        """Claims an abandoned batch, if there is one. After an error, it may be this relay's
-        own."""
+        """Claims and returns an abandoned batch, or returns None. After an error, the batch may be
+        one that this relay itself had claimed.
+        """
         if self._unsettled:
             await call(self._claims.abandon, self._unsettled)
             self._unsettled = ""
@@ -226,7 +230,7 @@ class Relay:
         if claim is None:
             await self._log_backlog(call)
         else:
-            self._check_at = 0.0  # there may be more of them
+            self._check_at = 0.0  # There may be more abandoned batches.
         return claim
 
     async def _hand_over(self, client: Client, claim: Claim, outage_log: OutageLog) -> Outcome:
@@ -377,8 +381,11 @@ def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outco
 
 
 def _forbids_queue(detail: str, row: Row) -> bool:
-    """Returns whether the relay's API key is limited to other queues. Such a job is not refused,
-    because another relay may have a key for its queue."""
+    """Returns whether the error says that the relay's API key may not use the row's queue.
+
+    The relay does not mark such a row as refused, because another relay may have a key for that
+    queue.
+    """
     queue = re.escape(route_of(row.job).queue)  # the node may put the tenant's name before it
     return re.match(rf"this key is not for queue .([^.]+\.)?{queue}., ", detail) is not None
 

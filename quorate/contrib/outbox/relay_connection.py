@@ -30,7 +30,7 @@ STATEMENT_SECONDS = 8.0
 IDLE_SECONDS = 10.0  # between two statements of a transaction
 SILENCE_SECONDS = 10.0
 MYSQL_IDLE_SECONDS = 30  # MySQL cannot limit idle transactions, only idle connections
-SQLITE_STEPS = 100_000  # of its virtual machine, between two checks of the clock
+SQLITE_STEPS = 100_000  # SQLite VM instructions between two checks of the clock
 
 
 SQLITE_BUSY_SECONDS = 5.0
@@ -57,7 +57,7 @@ class Connection:
         raw, self._raw = self._raw, None
         watchdog, self._watchdog = self._watchdog, None
         if raw is not None:
-            with suppress(Exception):  # it may be broken
+            with suppress(Exception):  # The connection may be broken.
                 raw.close()
         if watchdog is not None:
             watchdog.close()
@@ -78,7 +78,11 @@ class Connection:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Groups queries. Only PostgreSQL needs a transaction for them, to hold the settings."""
+        """Provides a block for read-only queries.
+
+        On PostgreSQL the block is a transaction, which holds the local settings. Other databases
+        need no transaction.
+        """
         if self._sql is POSTGRESQL and not self._is_in_transaction:
             with self.transaction():
                 yield
@@ -92,7 +96,7 @@ class Connection:
             return rows
 
     def do(self, statement: str, *values: Any) -> int:
-        """Returns the number of changed rows. Call it inside `transaction`."""
+        """Runs a statement and returns the number of changed rows. Call it inside `transaction`."""
         with self._cursor(statement, values) as cursor:
             return int(cursor.rowcount)
 

@@ -6,8 +6,9 @@ All methods block and belong to one thread. Three invariants hold with any numbe
   the name of the batch. A relay that comes late finds no rows of that name and changes nothing.
 * Order. A row with a key is claimed only if no other batch contains that key, and every earlier row
   of the key is either gone or in the same batch.
-* Progress. A row that cannot be claimed is moved aside (see `lanes`). Relays share no lock and skip
-  locked rows, so a relay that freezes holds up only the rows it has taken, and their keys.
+* Progress. A row that cannot be claimed is moved aside (see "deferred rows" below). Relays share no
+  lock and skip locked rows, so a relay that freezes holds up only the rows it has taken, and their
+  keys.
 """
 
 from __future__ import annotations
@@ -66,8 +67,10 @@ _decode = msgspec.json.Decoder(_Fields).decode
 
 
 class Route(NamedTuple):
-    """The fields of a job that decide what it waits for. `key` is a digest of the task's name and
-    the unique key, or empty."""
+    """The queue and key of a job, which decide whether its row must wait for other rows.
+
+    `key` is a digest of the task's name and the unique key, or empty.
+    """
 
     queue: str
     key: str
@@ -118,8 +121,11 @@ def starts_with(prefix: str) -> str:
 
 
 class Lane:
-    """One relay's retry backoff for one queue. The batch size halves with each refusal and doubles
-    with each success. When even a single job is refused, the relay pauses this lane."""
+    """One relay's retry backoff for a lane: the rows that wait for one queue to accept jobs again.
+
+    The batch size halves with each refusal and doubles with each success. When even a single job is
+    refused, the relay pauses this lane.
+    """
 
     def __init__(self, rows_max: int = 1) -> None:
         self.rows_max = rows_max
@@ -201,7 +207,7 @@ class Outcome(NamedTuple):
 
 
 class Claims:
-    """One relay's view of the table."""
+    """Claims batches of outbox rows for one relay, and records their outcomes."""
 
     def __init__(self, database: Database) -> None:
         self._sql = database.dialect
@@ -377,8 +383,12 @@ class Claims:
             self._lanes[claim.lane].accepted(self._sql.rows_max)
 
     def _defer(self, outcome: Outcome) -> None:
-        """Moves the rows into the lanes of their queues. If the batch had several queues, the relay
-        does not know which one is full, and learns that by trying each lane alone."""
+        """Moves the rows of a batch for which the cluster had no room into the lanes of their
+        queues.
+
+        If the batch had several queues, the relay does not know which queue is full, and finds out
+        by trying each lane alone.
+        """
         routes = {row.id: route_of(row.job) for row in outcome.claim.rows}
         counts = Counter(route.lane for route in routes.values())
         for name, count in counts.items():
@@ -449,9 +459,9 @@ class Claims:
         if ids:
             rows = self._lock(f"id IN ({_listed(ids[:limit])}) AND {starts_with(name)}", limit)
         if len(rows) == len(ids) and (not ids or lane.rows_max > len(ids)):
-            del self._lanes[name]  # it is empty, and the queue seems to have room
+            del self._lanes[name]  # The lane is empty, and the queue seems to have room.
         elif not rows:
-            lane.pause()  # another relay has locked them
+            lane.pause()  # Another relay has locked the rows.
         return rows
 
     def _first_ids(self, condition: str, limit: int) -> list[int]:
@@ -507,10 +517,11 @@ class Claims:
         return chosen
 
     def _barriers(self, keys: Mapping[int, str]) -> dict[str, float]:
-        """For the keys of these rows, returns the id after which a row of the key has to wait.
+        """Maps each of these rows' keys to a row id. Rows of that key with a higher id must wait.
 
-        This must be a single statement. Other relays move rows from state to state, and a row could
-        be missed by each of several statements, which have different snapshots."""
+        The query must be a single statement. Other relays move rows from state to state, and a row
+        could be missed by each of several statements, which have different snapshots.
+        """
         if not keys:
             return {}
         wanted = set(keys.values())
@@ -544,8 +555,11 @@ class Claims:
         self._review_at = self._review_earliest_at
 
     def _review(self) -> None:
-        """Finds the lanes that other relays have opened, and the keys that are free again. This is
-        polled, because the row that a key waits for may also be deleted by an operator."""
+        """Discovers the lanes that other relays have opened, and releases the rows whose key is no
+        longer blocked.
+
+        The relay polls for this, because an operator may also delete the row that blocks a key.
+        """
         began_at = time.monotonic()
         after = WAITING
         while found := self._ask(
@@ -573,7 +587,9 @@ class Claims:
             self._release(f"batch IN ({_quoted(free)})")
 
     def _release(self, condition: str) -> None:
-        """Turns the first of these rows into new rows again."""
+        """Resets the oldest rows that match `condition` to "not examined", so that they can be
+        claimed.
+        """
         if ids := self._first_ids(condition, self._sql.rows_max):
             locked = self._ask(
                 f"SELECT id FROM {TABLE} WHERE id IN ({_listed(ids)}) AND {condition}"
