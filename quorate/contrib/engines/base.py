@@ -63,7 +63,9 @@ class Line(NamedTuple):
 
 
 def restart_notice(place: str) -> Line:
-    """Separates two runs of a program. Only the later run decides the outcome."""
+    """Returns the log line that marks a restart of the program by the engine. Only the run after
+    this line decides the outcome.
+    """
     return Line("[quorate: the engine has started the program again]", place, is_restart=True)
 
 
@@ -101,20 +103,25 @@ class Engine(Protocol):
     """Identifies the host or cluster, because different workers may reach different engines."""
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """Returns False if the work already existed, in any state, and was adopted. A name has up
-        to 60 lower-case letters, digits and hyphens, and starts with a letter."""
+        """Starts the work under `name`, or adopts it if it already exists in any state.
+
+        Returns True if the work is new. A name has up to 60 lower-case letters, digits and hyphens,
+        and starts with a letter.
+        """
 
     def lines(self, name: str, after: str) -> AsyncIterator[Line]:
-        """Yields the output after that position until the work has ended and its log is read."""
+        """Yields the output after the position `after`, until the work has ended and its whole log
+        is read.
+        """
 
     async def ended(self, name: str) -> Ended:
         """Reports how the work ended. If somebody deleted the work, `reason` says so."""
 
     async def stop(self, name: str, grace_seconds: float) -> None:
-        """Returns when the work has ended or no longer exists."""
+        """Stops the work, and returns when it has ended or no longer exists."""
 
     async def remove(self, name: str) -> None:
-        """Deletes all that the engine keeps of the work, whether it runs, has ended or is gone."""
+        """Deletes the work and its data from the engine. The work may be running, ended or gone."""
 
 
 class WorkFailed(Exception):
@@ -163,7 +170,10 @@ async def run(
 
 
 def _missed(context: Context, there: str, here: str) -> Outcome:
-    """Defers a job whose work runs on an engine that this worker does not use."""
+    """Defers a job whose work runs on an engine that this worker does not use.
+
+    Returns a failed outcome once the job has waited ELSEWHERE_SECONDS for a suitable worker.
+    """
     place, now = place_of(context), time.time()
     place.missed_at = place.missed_at or now
     if now - place.missed_at < ELSEWHERE_SECONDS:
@@ -282,7 +292,9 @@ async def _run_shielded(work: Coroutine[Any, Any, None]) -> None:
 async def _end(
     engine: Engine, name: str, starting: asyncio.Future[bool], grace_seconds: float
 ) -> None:
-    """Stops and removes the work. A pending start has to finish first, or it would outlive this."""
+    """Stops and removes the work. It first waits for a pending start, which could otherwise create
+    the work after its removal.
+    """
     await asyncio.wait((starting,), timeout=GRACE_SECONDS_MAX)
     with suppress(EngineUnavailable):
         await engine.stop(name, grace_seconds)
@@ -306,7 +318,7 @@ _removing: set[asyncio.Task[None]] = set()  # The event loop holds only weak ref
 
 
 async def _remove_ended(engine: Engine, name: str) -> None:
-    """Removes in the background. The job waits only if too many removals are pending."""
+    """Removes ended work in the background. The job waits only if too many removals are pending."""
     task = asyncio.get_running_loop().create_task(_remove(engine, name))
     _removing.add(task)
     task.add_done_callback(_removing.discard)
@@ -315,7 +327,9 @@ async def _remove_ended(engine: Engine, name: str) -> None:
 
 
 async def wait_removed() -> None:
-    """Lets a stopping worker finish its removals. Another worker removes what remains."""
+    """Waits up to LEAVE_SECONDS for the background removals of a worker that is stopping. Another
+    worker removes any work that remains.
+    """
     loop = asyncio.get_running_loop()
     if ours := [task for task in _removing if task.get_loop() is loop]:
         await asyncio.wait(ours, timeout=LEAVE_SECONDS)

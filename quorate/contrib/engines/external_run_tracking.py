@@ -28,8 +28,11 @@ _NAME = re.compile(r"quorate-(\d+)-([0-9a-f]{8})-(\d+)-[0-9a-f]{6}", re.ASCII)
 
 
 class StartRecord(msgspec.Struct):
-    """`name` identifies the work, `mark` prefixes the program's messages, and `where` identifies
-    the engine."""
+    """The record that is saved in the cluster before a run starts on an engine.
+
+    `name` identifies the work, `mark` prefixes the program's messages, and `where` identifies the
+    engine.
+    """
 
     name: str
     mark: str
@@ -37,8 +40,11 @@ class StartRecord(msgspec.Struct):
 
 
 class Outcome(msgspec.Struct, omit_defaults=True):
-    """How one run on the engine ended. `failures` and `restarts` are the job's counts at that time;
-    they change once the cluster knows the outcome. `retry` is a boolean or a delay in seconds."""
+    """The saved outcome of one run on the engine.
+
+    `failures` and `restarts` are the job's counts when the run ended. The job's own counts change
+    once the cluster knows the outcome. `retry` is a boolean or a delay in seconds.
+    """
 
     failures: int = 0
     restarts: int = 0
@@ -50,7 +56,9 @@ class Outcome(msgspec.Struct, omit_defaults=True):
 
 
 def job_mark(job_number: int, created_at: datetime | None) -> str:
-    """Distinguishes jobs with the same id, which occur after a restore and in other clusters."""
+    """Returns a short hash of a job's id and creation time. It distinguishes jobs with the same id,
+    which occur after a restore and in other clusters.
+    """
     created = "" if created_at is None else created_at.isoformat()
     return blake2b(f"{job_number} {created}".encode(), digest_size=4).hexdigest()
 
@@ -61,7 +69,7 @@ class Name(NamedTuple):
     text: str
     job_number: int
     mark: str
-    number: int  # of the incarnation
+    number: int  # The number of the incarnation.
 
     @classmethod
     def make(cls, job_number: int, mark: str, number: int) -> Name:
@@ -70,7 +78,7 @@ class Name(NamedTuple):
 
     @classmethod
     def read(cls, text: str) -> Name | None:
-        """Returns None if Quorate did not create this name."""
+        """Parses the name of external work. Returns None if Quorate did not create the name."""
         parts = _NAME.fullmatch(text)
         return None if parts is None else cls(text, int(parts[1]), parts[2], int(parts[3]))
 
@@ -122,8 +130,10 @@ class Incarnation:
         return not outcome.postpones and reported == (self._context.failures, self._restarts)
 
     async def begin(self, where: str) -> StartRecord:
-        """Saves the name before the engine hears it. An adopting attempt saves a step too, which
-        counts as progress."""
+        """Saves the start record in the cluster, before the engine receives the work's name.
+
+        An attempt that adopts existing work saves a step of its own, which counts as progress.
+        """
         context = self._context
         if self.begun is None:
             mark = job_mark(context.job_number, self._created_at)

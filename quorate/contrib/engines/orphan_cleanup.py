@@ -67,9 +67,11 @@ class OrphanCleaner:
         self._before = set[str]()  # The orphans that the previous full check found.
 
     async def sweep(self, *, at_all: bool) -> None:
-        """Removes the work of finished jobs. With `at_all`, also removes the work of earlier runs
-        of live jobs, but only when it is found for the second time, because a worker may still be
-        stopping it."""
+        """Removes the work of finished jobs from the engine.
+
+        With `at_all`, also removes the work of earlier runs of live jobs. Such work is removed only
+        when a second sweep finds it, because a worker may still be stopping it.
+        """
         staying = self._executor.staying
         found = [name for name in map(Name.read, await self._executor.left()) if name is not None]
         found = [name for name in found if name.job_number not in staying]
@@ -93,7 +95,7 @@ class OrphanCleaner:
         await self._executor.discard(text)
 
     async def _ended(self, names: list[Name]) -> set[int]:
-        """Returns the ids of the finished jobs among these."""
+        """Returns the ids of the finished jobs among the jobs that these names belong to."""
         ids, over = [*dict.fromkeys(str(name.job_number) for name in names)], set[int]()
         for at in range(0, len(ids), IDS_MAX):
             body = msgspec.json.encode({"ids": ids[at : at + IDS_MAX]})

@@ -30,13 +30,15 @@ GAP_NOTICE = "[quorate: the engine has discarded part of the log, so lines may b
 
 
 class Place(msgspec.Struct, omit_defaults=True):
-    """The checkpoint that attempt number `by` has saved.
+    """The job's checkpoint, which records how far the program's log has been copied.
 
-    `shown` lines after the position `after` have been shown, the first `before` of them in the logs
-    of earlier attempts. `own` is the program's own checkpoint.
+    Attempt number `by` saved the checkpoint. `shown` lines after the log position `after` have been
+    copied to the job's log, the first `before` of them by earlier attempts. `own` is the program's
+    own checkpoint.
 
     The cluster stores an attempt's log when the attempt ends. Until then the log is in the leader's
-    memory. If the leader and the worker die together, only the `before` lines remain."""
+    memory. If the leader and the worker die together, only the `before` lines remain.
+    """
 
     run: int = 0
     after: str = ""
@@ -98,8 +100,11 @@ class Transcript:
         *,
         needs_result: bool = False,
     ) -> None:
-        """Sets up the parser. `logged` has the attempts whose log is stored. Lines of other
-        attempts are repeated."""
+        """Sets up the parser from the previous attempt's checkpoint.
+
+        `logged` has the numbers of the attempts whose log the cluster has stored. If the previous
+        attempt is not among them, its lines are shown again.
+        """
         self._needs_result = needs_result
         self._mark = mark
         self._context = context
@@ -288,7 +293,10 @@ RESULT_PREFIX = '{"result"'
 
 
 class Failure(NamedTuple):
-    """`kind` is the exception's type. `retry` is a boolean or a delay in seconds."""
+    """The failure of a program.
+
+    `kind` is the exception's type. `retry` is a boolean or a delay in seconds.
+    """
 
     kind: str
     message: str
@@ -306,7 +314,9 @@ _LINE = re.compile(r"([0-9a-f-]{3,40})([+.])(.*)", re.DOTALL)
 
 
 def variables_of(name: str, value: Any) -> Mapping[str, str]:
-    """Splits a value over numbered variables, as ASCII JSON because images vary in encoding."""
+    """Encodes a value as JSON, and splits it over the environment variables `name_0`, `name_1` and
+    so on. The JSON is ASCII, because images vary in encoding.
+    """
     text = json.dumps(value, separators=(",", ":"))
     starts = range(0, len(text), PART_BYTES)
     return {f"{name}_{n}": text[at : at + PART_BYTES] for n, at in enumerate(starts)}
@@ -333,7 +343,10 @@ class MessageParser:
         return self._is_result_damaged or any(each.startswith(RESULT_PREFIX) for each in begun)
 
     def read(self, line: str) -> tuple[str | None, Mapping[str, Any]]:
-        """Returns the text to show (None if there is none) and the message that the line ends."""
+        """Splits a log line into the text to show and the message that the line completes.
+
+        The text is None if there is nothing to show.
+        """
         shown, mark, rest = line.partition(self._mark)
         match = _LINE.fullmatch(rest) if mark else None
         if match is None:
@@ -358,7 +371,10 @@ class MessageParser:
 
 
 def _understood(text: str) -> Mapping[str, Any]:
-    """Raises ValueError. Lone surrogates are accepted, because file names can contain them."""
+    """Parses a message from the program, and raises ValueError if it is invalid.
+
+    Lone surrogates are accepted, because file names can contain them.
+    """
     message = json.loads(text, parse_constant=_refuse_constant)
     if not isinstance(message, dict):
         raise ValueError(

@@ -43,7 +43,10 @@ class Reply(NamedTuple):
 
 
 class HttpApi:
-    """`passing` has the statuses of temporary errors. `token` is called for each request."""
+    """The base class of clients for an engine's HTTP API.
+
+    `passing` lists the statuses of temporary errors. `token` is called for each request.
+    """
 
     engine = ""
     passing: tuple[int, ...] = TEMPORARY
@@ -59,7 +62,10 @@ class HttpApi:
     async def call(
         self, method: str, path: str, body: Any = None, *, query: Query | None = None
     ) -> Reply:
-        """Raises EngineUnavailable if the request fails or the response is a temporary error."""
+        """Sends a request and returns the complete response.
+
+        Raises EngineUnavailable if the request fails or the response is a temporary error.
+        """
         async with self.open(method, path, body, query=query, seconds=ANSWER_SECONDS) as answer:
             reply = await reply_of(answer)
         if reply.status in self.passing:

@@ -107,7 +107,10 @@ class EngineApi:
         headers: Mapping[str, str] | None = None,
         query: Mapping[str, str | int] | None = None,
     ) -> Reply:
-        """Raises EngineUnavailable if the request fails or the response is a temporary error."""
+        """Sends a request and returns the complete response.
+
+        Raises EngineUnavailable if the request fails or the response is a temporary error.
+        """
         async with self.open(
             method, path, body, seconds=seconds, headers=headers, query=query
         ) as answer:
@@ -149,7 +152,9 @@ class EngineApi:
             ) from error
 
     async def _negotiate(self, seconds: float) -> str:
-        """Chooses the newest version that both sides know, as Docker's client does."""
+        """Chooses the newest API version that client and engine both know, as Docker's
+        client does.
+        """
         timeout = aiohttp.ClientTimeout(total=seconds, sock_connect=CONNECT_SECONDS)
         async with self._opened().get(f"{self._base}/_ping", timeout=timeout) as answer:
             await self._raise_if_temporary(answer)
@@ -196,10 +201,12 @@ class EngineApi:
 
 
 async def require_engine() -> None:
-    """Raises QuorateError if no usable engine answers. A slow engine only causes a warning.
+    """Checks that Docker or Podman is usable, and raises QuorateError if not.
 
-    This also caches the engine's identity, which Podman takes seconds to report. If a worker died
-    while a job waited for it, that job would have made no progress and would use up a retry."""
+    A slow engine only causes a warning. The check also caches the engine's identity, which Podman
+    takes seconds to report. If a worker died while a job waited for the identity, that job would
+    have made no progress and would use up a retry.
+    """
     api = EngineApi()
     try:
         await api.where(CONNECT_SECONDS)

@@ -45,7 +45,7 @@ CREDENTIAL_HELPER_SECONDS = 30.0
 
 
 class ContainerEngine:
-    """The `Engine` for one attempt of a job."""
+    """The `Engine` that runs one attempt of a job in a Docker or Podman container."""
 
     def __init__(
         self,
@@ -66,8 +66,10 @@ class ContainerEngine:
     # -- begin -----------------------------------------------------------------------------------
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
-        """Creates and starts the container. It also starts one that a worker created just before it
-        died."""
+        """Creates and starts the container, or adopts an existing one. Returns True if it is new.
+
+        If a worker died between creating and starting the container, this call starts it.
+        """
         state = await self._state(name)
         is_new, may_have_init = state is None, state is not None or self._api.has_init
         if state is None:
@@ -207,7 +209,9 @@ class ContainerEngine:
         return Ended(code, str(state.get("Error") or "") if code else "")
 
     async def _state(self, name: str) -> dict[str, Any] | None:
-        """Returns None if the container does not exist."""
+        """Returns the `State` of the inspected container, or None if the container does not
+        exist.
+        """
         reply = await self._api.call("GET", f"/containers/{name}/json")
         if reply.status == 404:
             return None

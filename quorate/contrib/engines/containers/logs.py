@@ -89,7 +89,7 @@ class LogReader:
 
     @property
     def since(self) -> int:
-        """The second from which the next response has to start; 0 for the whole log."""
+        """The Unix time in seconds from which to request the log next, or 0 for the whole log."""
         return Place(self._after).since
 
     async def lines(self, body: Readable) -> AsyncIterator[Line]:

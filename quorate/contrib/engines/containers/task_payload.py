@@ -32,8 +32,11 @@ class NotAllowed(NonRetryable):
 class ContainerOptions(
     msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, kw_only=True
 ):
-    """How a container runs. `memory` is a number of bytes or "2GB", `cpu` a number of cores, `gpus`
-    "all" or how many; `volumes` are written as for `docker run -v`."""
+    """The image, resources and other options of a container.
+
+    `memory` is a number of bytes or a size such as "2GB". `cpu` is a number of cores, and `gpus` is
+    a number or "all". `volumes` are written as for `docker run -v`.
+    """
 
     image: Annotated[str, Meta(min_length=1, max_length=500)]
     env: dict[str, str] = {}
@@ -58,7 +61,7 @@ class ContainerOptions(
 
     @property
     def memory_bytes(self) -> int:
-        """0 means no limit."""
+        """The memory limit in bytes, or 0 if there is no limit."""
         if self.memory is None:
             return 0
         found = round(parse_size(str(self.memory)))
@@ -68,8 +71,11 @@ class ContainerOptions(
 
 
 class ContainerPayload(ContainerOptions, kw_only=True):
-    """A shell line (string) or the arguments of the image's own program (list). `payload` is what
-    `quorate.attach()` gives there."""
+    """The payload of the task `container`.
+
+    `command` is a shell line, or a list of arguments for the image's entrypoint. The program
+    receives `payload` from `quorate.attach()`.
+    """
 
     command: str | list[str] | None = None
     entrypoint: str | list[str] | None = None

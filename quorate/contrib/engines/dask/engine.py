@@ -85,7 +85,9 @@ class DaskCluster:
         return await self.asked(client.get_dataset(name, default=None))
 
     async def close(self) -> None:
-        """Closes permanently, because nobody would close a later connection."""
+        """Closes the connection and prevents reconnecting, because nothing would close a
+        new one.
+        """
         self._is_closed = True
         await self._hang_up()
 
@@ -96,7 +98,7 @@ class DaskCluster:
 
 
 class DaskEngine:
-    """The `Engine` for one attempt of a job."""
+    """The `Engine` that runs one attempt of a job as a Dask task."""
 
     def __init__(self, cluster: DaskCluster, asked: DaskPayload) -> None:
         self.where = cluster.address
@@ -126,7 +128,9 @@ class DaskEngine:
     # -- follow ----------------------------------------------------------------------------------
 
     async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
-        """Combines stored events with a subscription. The two may overlap."""
+        """Yields the program's log lines, from the scheduler's stored events and from a
+        subscription to new events. The two sources may overlap, but each line is yielded once.
+        """
         future = self._future = await self._cluster.found(name)
         if future is None:
             return
@@ -185,7 +189,9 @@ class DaskEngine:
 
 
 async def stop(cluster: DaskCluster, name: str, grace_seconds: float) -> None:
-    """Signals the program, because Dask cannot interrupt a task that has started."""
+    """Stops the work. A waiting Dask task is cancelled. A running program gets a signal instead,
+    because Dask cannot interrupt a task that has started.
+    """
     client, future = await cluster.client(), await cluster.found(name)
     busy = await cluster.asked(client.processing())
     if workers := [address for address, keys in busy.items() if name in keys]:
@@ -219,13 +225,18 @@ def _is_disconnected(future: Any) -> bool:
 
 
 async def _over(future: Any) -> None:
-    """Waits for any end of the future. `distributed.wait` would need a default client."""
+    """Waits until the future has finished or failed. `distributed.wait` would need a default
+    client.
+    """
     with suppress(Exception):
         await future.exception()
 
 
 class _Log:
-    """Yields each line once. A position is the id of a run and the number of its lines read."""
+    """Converts Dask events to log lines, and skips the lines that were already read.
+
+    A log position consists of the id of a run and the number of lines read from that run.
+    """
 
     def __init__(self, after: str) -> None:
         self._run, _, count = after.partition(":")

@@ -11,9 +11,12 @@ from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
 
 
 class DaskPayload(msgspec.Struct, forbid_unknown_fields=True):
-    """`command` is a shell line, or a list with a program and its arguments, in which `python` is
-    the Dask worker's interpreter. `resources` are Dask's worker resources. `quorate.attach()` gives
-    the program `payload`."""
+    """The payload of the task `dask`.
+
+    `command` is a shell line, or a list with a program and its arguments, in which `python` is the
+    Dask worker's interpreter. `resources` are Dask's worker resources. The program receives
+    `payload` from `quorate.attach()`.
+    """
 
     command: str | Annotated[list[str], Meta(min_length=1)]
     env: dict[str, str] = {}

@@ -83,7 +83,9 @@ class _TokenFile(RenewingToken):
 
 
 class _Plugin(RenewingToken):
-    """A program that prints an ExecCredential, as the cloud providers use."""
+    """A token from a credential plug-in: a program that prints an ExecCredential. Cloud providers
+    use such plug-ins.
+    """
 
     def __init__(self, plugin: Mapping[str, Any], cluster: Mapping[str, Any]) -> None:
         super().__init__()
@@ -133,7 +135,9 @@ class _Plugin(RenewingToken):
 
 
 def find_access() -> Access:
-    """Raises QuorateError if there is no usable configuration."""
+    """Returns the API server's address and credentials, from the kubeconfig or the pod's service
+    account. Raises QuorateError if there is no usable configuration.
+    """
     names = os.environ.get("KUBECONFIG") or str(Path.home() / ".kube" / "config")
     paths = [Path(name) for name in names.split(os.pathsep) if os.access(name, os.F_OK)]
     try:

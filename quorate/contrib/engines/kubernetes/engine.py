@@ -52,7 +52,10 @@ CREATING_REASONS = ("ContainerCreating", "PodInitializing", "")
 
 
 class KubernetesEngine:
-    """The `Engine` for one attempt. `tell` receives what the pod waits for, or "" once it runs."""
+    """The `Engine` that runs one attempt of a job as a Kubernetes Job.
+
+    `notify` receives the reason why the pod is waiting, or "" once the pod runs.
+    """
 
     def __init__(
         self, api: KubernetesApi, asked: KubernetesPayload, notify: Callable[[str], None]
@@ -109,7 +112,9 @@ class KubernetesEngine:
             await asyncio.sleep(pause)
 
     async def _begun(self, name: str) -> PodState | None:
-        """Waits until the program runs or has ended. Returns None if it never will."""
+        """Waits until the program runs or has ended, and returns the pod's state. Returns None if
+        the program will never start.
+        """
         seconds, loop = self._asked.start_seconds, asyncio.get_running_loop()
         try:
             async with asyncio.timeout(None) as limit, aclosing(self._states(name)) as states:
@@ -232,7 +237,9 @@ class KubernetesEngine:
     # -- end -------------------------------------------------------------------------------------
 
     async def stop(self, name: str, grace_seconds: float) -> None:
-        """Sends SIGTERM, then SIGKILL. Deleting the pod is quicker than deleting its Job."""
+        """Stops the program with SIGTERM, then SIGKILL, by deleting its pod. That is quicker than
+        deleting the Job.
+        """
         job = await self._job(name)
         if job is None:
             return
@@ -266,8 +273,9 @@ async def names_of_all(api: KubernetesApi) -> list[str]:
 
 
 def _end_of(job: Mapping[str, Any]) -> Mapping[str, Any] | None:
-    """Returns the condition that has ended the Job. Other conditions, such as Suspended, are no
-    end."""
+    """Returns the Job's Complete or Failed condition, or None if the Job has not ended. Other
+    conditions, such as Suspended, do not end a Job.
+    """
     conditions = (job.get("status") or {}).get("conditions") or []
     ends = (each for each in conditions if each["type"] in ("Complete", "Failed"))
     return next((each for each in ends if each["status"] == "True"), None)
@@ -278,10 +286,11 @@ def _is_deleted(pod: Mapping[str, Any]) -> bool:
 
 
 def _current_pod(job: Mapping[str, Any], pods: list[Any]) -> Mapping[str, Any] | None:
-    """Returns the pod whose end is the end of the job.
+    """Returns the pod that decides the job's outcome, or None.
 
-    A deleted pod counts only if it has completed the Job. Otherwise it was interrupted, even if its
-    program answered SIGTERM with exit code 0."""
+    A deleted pod counts only if it has completed the Job. Otherwise the pod was interrupted, even
+    if its program answered SIGTERM with exit code 0.
+    """
     end = _end_of(job)
     is_complete = end is not None and end["type"] == "Complete"
     pods = [pod for pod in pods if not _is_deleted(pod)] or (pods if is_complete else [])
@@ -289,13 +298,18 @@ def _current_pod(job: Mapping[str, Any], pods: list[Any]) -> Mapping[str, Any] |
 
 
 def _pods_of(job: Mapping[str, Any]) -> Query:
-    """Selects by the Job's uid, because an earlier Job of the same name may have left pods."""
+    """Returns the query for the Job's pods. It selects by the Job's uid, because an earlier Job of
+    the same name may have left pods.
+    """
     labels = job["spec"]["selector"]["matchLabels"]
     return {"labelSelector": ",".join(f"{name}={value}" for name, value in labels.items())}
 
 
 def _good(reply: Reply) -> Any:
-    """Treats every error as temporary. Even a missing permission may be granted again."""
+    """Returns the body of a successful response, and raises EngineUnavailable otherwise.
+
+    Every error counts as temporary, because even a missing permission may be granted again.
+    """
     if not reply.is_ok:
         raise EngineUnavailable(f"Kubernetes answered {reply.status}: {reply.message}")
     return reply.body

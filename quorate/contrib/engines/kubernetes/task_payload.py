@@ -21,10 +21,13 @@ OURS = {"backoffLimit": 0, "completions": 1, "parallelism": 1, "suspend": False}
 
 
 class KubernetesPayload(msgspec.Struct, forbid_unknown_fields=True):
-    """`command` is a shell line, or a list of arguments for the image's entrypoint. `cpu` is a
-    number of cores, and `memory` a number of bytes or a size such as "2GB". `manifest` is merged
-    into the Job; lists of named items are merged by name. `quorate.attach()` gives the program
-    `payload`."""
+    """The payload of the task `kubernetes`.
+
+    `command` is a shell line, or a list of arguments for the image's entrypoint. `cpu` is a number
+    of cores, and `memory` a number of bytes or a size such as "2GB". `manifest` is merged into the
+    Job; lists of named items are merged by name. The program receives `payload` from
+    `quorate.attach()`.
+    """
 
     image: Annotated[str, Meta(min_length=1, max_length=500)]
     command: str | list[str] | None = None

@@ -29,7 +29,9 @@ STOP_SECONDS_MAX = 10.0  # How long to wait beyond the grace period.
 
 
 class RayEngine:
-    """The `Engine` for one attempt. The name of the work is Ray's `submission_id`."""
+    """The `Engine` that runs one attempt of a job on Ray. The work's name is Ray's
+    `submission_id`.
+    """
 
     def __init__(self, api: RayApi, asked: RayPayload) -> None:
         self.where = api.url
@@ -109,7 +111,9 @@ class RayEngine:
 
 
 async def _split(chunks: AsyncGenerator[str], *, is_final: bool) -> AsyncGenerator[str]:
-    """Yields lines. A last line without a line break is complete only if the log `is_final`."""
+    """Splits chunks of a log into lines. A last line without a line break is yielded only if
+    `is_final` is true.
+    """
     begun = ""
     async with aclosing(chunks):
         async for chunk in chunks:
@@ -132,7 +136,9 @@ async def seen(api: RayApi, name: str) -> Mapping[str, Any] | None:
 
 
 async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
-    """Sends SIGTERM, then SIGKILL. Ray received the grace period with the submission."""
+    """Stops the Ray job and waits for its end. Ray sends SIGTERM, and then SIGKILL after the grace
+    period that it received with the submission.
+    """
     await api.call("POST", f"{JOBS}{name}/stop")
     loop = asyncio.get_running_loop()
     until = loop.time() + grace_seconds + STOP_SECONDS_MAX
@@ -144,7 +150,9 @@ async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
 
 
 async def remove(api: RayApi, name: str) -> None:
-    """Stops the job first if necessary, because Ray deletes only finished jobs."""
+    """Deletes the Ray job. An unfinished job is stopped first, because Ray deletes only finished
+    jobs.
+    """
     job = await seen(api, name)
     if job is None:
         return

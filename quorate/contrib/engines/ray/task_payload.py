@@ -22,9 +22,12 @@ _DROPPED = re.compile(r"\$\{[A-Z0-9_]+\}")  # Ray deletes this even after the ex
 
 
 class RayPayload(msgspec.Struct, forbid_unknown_fields=True):
-    """`command` is a shell line, or a list with a program and its arguments. `cpu`, `gpus` and
+    """The payload of the task `ray`.
+
+    `command` is a shell line, or a list with a program and its arguments. `cpu`, `gpus` and
     `resources` are reserved for that program, in addition to what its Ray tasks request.
-    `runtime_env` is passed to Ray. `quorate.attach()` gives the program `payload`."""
+    `runtime_env` is passed to Ray. The program receives `payload` from `quorate.attach()`.
+    """
 
     command: str | Annotated[list[str], Meta(min_length=1)]
     env: dict[str, str] = {}
