@@ -51,8 +51,10 @@ def from_scheduler(scheduler: Any) -> list[Entry]:
 
 
 def _state(job: Any, scheduler: Any) -> dict[str, Any]:
-    """Returns the job in its stored form. Until its scheduler starts, it lacks defaults and a next
-    run."""
+    """Returns a live job in the form that a job store holds.
+
+    Until its scheduler starts, a job lacks its next run time and the scheduler's defaults.
+    """
     names = ("id", "trigger", "args", "kwargs", "misfire_grace_time", "coalesce", "max_instances")
     function = job.func_ref or f"{job.func.__module__}:{job.func.__name__}"
     task = None
@@ -245,7 +247,11 @@ def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
 
 
 def _line(written: Sequence[Any]) -> str:
-    """Returns the cron expression. In APScheduler all fields must match, hence the plus sign."""
+    """Converts the fields of a CronTrigger to a cron expression.
+
+    In APScheduler, day of month and day of week must both match. A `+` before the day of week
+    expresses that.
+    """
     given = {each["name"]: each["expressions"] for each in map(fields, written)}
     if _texts(given["week"]) != ["*"]:
         raise UnsupportedEntry(

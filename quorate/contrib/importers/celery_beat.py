@@ -296,7 +296,9 @@ def _cron(fields: Sequence[Field], timezone: str) -> dict[str, Any]:
 
 
 def _text(value: Any) -> str:
-    """Returns the spelling of a field that is a string or a number. Other values have none."""
+    """Returns a string or integer cron field as text, without spaces and brackets. Returns "" for
+    any other value.
+    """
     return re.sub(r"[\s\[\]]", "", str(value)) if isinstance(value, str | int) else ""
 
 

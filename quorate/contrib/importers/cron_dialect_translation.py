@@ -29,7 +29,10 @@ _TERM = re.compile(r"(?:\*|(\w+)(?:-(\w+))?)(?:/(\d+))?", re.ASCII)
 
 
 class Field(NamedTuple):
-    """`text` is the source's spelling, and `selected` the values that it selects in the source."""
+    """One cron field of another scheduler.
+
+    `text` is the field as written, and `selected` has the values that it matches in that scheduler.
+    """
 
     text: str
     selected: Collection[int]
@@ -132,8 +135,12 @@ _HAS_STAR = re.compile(r"(?:^|,)\*(?:/0*1)?(?:,|$)")
 
 
 def go_timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dict[str, Any]:
-    """Reads five fields, six with the second first, a descriptor, or `@every 1h30m`. `fired_at` is
-    any past or future fire time, from which an interval counts. Raises UnsupportedEntry."""
+    """Converts a schedule in the syntax of Go's cron library to Quorate's timing fields.
+
+    `text` has five fields, six fields with the seconds first, a descriptor such as `@daily`, or
+    `@every 1h30m`. `fired_at` is any past or future fire time, from which an interval counts.
+    Raises UnsupportedEntry.
+    """
     text = text.strip()
     if zone := _ZONE.match(text):
         text, timezone = text[zone.end() :], zone[1]

@@ -98,7 +98,10 @@ def read(text: str, *, timezone: str, users: bool = False, as_worker: bool = Fal
 
 
 class _Reader:
-    """A variable applies to all lines below it, and a comment to the line directly below it."""
+    """Parses a crontab line by line.
+
+    A variable applies to all lines below it, and a comment to the line directly below it.
+    """
 
     def __init__(self, timezone: str, users: bool, as_worker: bool) -> None:
         self._timezone, self._users, self._as_worker = timezone, users, as_worker

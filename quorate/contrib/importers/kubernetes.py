@@ -339,8 +339,10 @@ class Values:
     def environment(
         self, container: Mapping[str, Any], namespace: str, assumptions: list[str]
     ) -> dict[str, str]:
-        """Appends a note to `assumptions` for each secret that must exist. Raises
-        UnsupportedEntry."""
+        """Returns the container's environment variables, with ConfigMaps and Secrets resolved.
+
+        Appends a note to `assumptions` for each secret that must exist. Raises UnsupportedEntry.
+        """
         env: dict[str, str] = {}
         for each in container.get("envFrom") or ():
             prefix = each.get("prefix") or ""
@@ -488,8 +490,11 @@ def _template_metadata(template: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _check_strings(container: Mapping[str, Any]) -> None:
-    """Checks that the values are strings. Kubernetes rejects an unquoted number here. Report that
-    now, not on every run."""
+    """Checks that the container's command, arguments and environment values are strings.
+
+    Kubernetes rejects an unquoted number there. The import reports that once, instead of every run
+    failing.
+    """
     for field in ("command", "args"):
         if isinstance(container.get(field), str):
             raise UnsupportedEntry(f"`{field}` must be a list of strings, not one string")

@@ -26,7 +26,7 @@ def of_json(value: Mapping[str, Any]) -> Any:
 
 
 def made(reference: str, state: Any) -> UnbuiltObject:
-    """Returns an object of the class at `module:name`."""
+    """Returns an `UnbuiltObject` with this state for the class at `module:name`."""
     found = UnbuiltObject(safe_pickle.GlobalName(reference.replace(":", ".")), ())
     found.state = state
     return found

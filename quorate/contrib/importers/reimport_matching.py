@@ -28,7 +28,7 @@ SOURCE = "imported-from:"
 LEFT = "it left"  # starts the stored note of a schedule that an import has paused
 SIMILARITY_MIN = 0.6  # the similarity at which two commands count as the same
 SIMILARITY_CHARACTERS_MAX = 1_000
-NAME_CHARACTERS_MAX = 40  # of an id that is made of a comment or command
+NAME_CHARACTERS_MAX = 40  # limits a schedule id that is derived from a comment or command
 
 Key = Callable[[Mapping[str, Any]], Any]
 
@@ -49,8 +49,11 @@ _KNOWN = frozenset(name for part in PARTS for name in part)
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """What an import does with one schedule. `before` is the stored schedule with this id, and
-    `changes` are the fields that have changed in the source since the last import."""
+    """The action that an import takes for one schedule.
+
+    `before` is the stored schedule with this id, and `changes` are the fields that have changed in
+    the source since the last import.
+    """
 
     does: Literal["create", "change", "keep", "pause"]
     id: str
@@ -68,8 +71,9 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def runs_on(self) -> bool:
-        """Whether the source has disabled the entry since the last import. That is the usual last
-        step of a migration, so the schedule keeps running."""
+        """Whether the schedule keeps running although the source has disabled its entry since the
+        last import. Disabling the old entry is the usual last step of a migration.
+        """
         is_off = self.does == "change" and bool(self.changes.get("paused"))
         return is_off and self.before is not None and not self.before.paused
 
@@ -131,8 +135,11 @@ def steps(
 def elsewhere(
     planned: Sequence[Planned], source: str, stored: Iterable[ScheduleView]
 ) -> list[tuple[str, str]]:
-    """Schedules that seem to come from the same file under another source name, each with that
-    name. Importing the file again would run them twice."""
+    """Finds the schedules that seem to come from the same file under another source name.
+
+    Returns pairs of schedule id and source name. Importing the file again would run these schedules
+    twice.
+    """
     tag, contents = source_tag(source), [content(each) for each in planned]
     places = {_where(each.body) for each in planned}
     lines = {(_where(each.body), _line(each.body)) for each in planned if not each.name}
@@ -208,7 +215,9 @@ def _unmatched(
 def _match_equal(
     contents: Sequence[str], found: dict[int, ScheduleView], pool: Sequence[ScheduleView]
 ) -> None:
-    """Matches identical lines to the same number of schedules, in any order."""
+    """Matches each unmatched entry with a schedule that has the same fingerprint, and adds the
+    match to `found`. Identical lines each get their own schedule, in any order.
+    """
     by_tag: dict[str, list[ScheduleView]] = {}
     for view in pool:
         for tag in view.tags:
@@ -245,8 +254,11 @@ def _match_lines(
     *,
     may_repeat: bool = False,
 ) -> None:
-    """Matches a line with a schedule if only these two have the same key. `may_repeat`: several
-    with the same key are matched in order."""
+    """Matches crontab lines with schedules by `key`, and adds the matches to `found`.
+
+    A key must belong to exactly one line and one schedule. With `may_repeat`, several lines and
+    schedules with the same key are matched in order.
+    """
     lines: dict[Any, list[int]] = {}
     for at, each in enumerate(planned):
         if at not in found and not each.name:
@@ -328,13 +340,15 @@ def _new_id(each: Planned, source: str, taken: set[str]) -> str:
 
 
 def _program(body: Mapping[str, Any]) -> str:
-    """Returns the first program of a command line that does more than prepare or guard another."""
+    """Returns the name of a command line's main program: the first program that does more than
+    prepare or guard another.
+    """
     for part in re.split(r"&&|\|\||[;|(){}]", _command(body)):
         for word in part.split():
             name = word.rpartition("/")[2]
             if name in _GUARDS:
                 break
-            is_lock = name.endswith((".lock", ".lck"))  # of flock
+            is_lock = name.endswith((".lock", ".lck"))  # the lock file that flock is given
             if "=" not in word and name[:1].isalpha() and name not in _PREFIXES and not is_lock:
                 return name
     return str(body.get("name"))

@@ -49,7 +49,11 @@ _TUPLES = {"TUPLE1": 1, "TUPLE2": 2, "TUPLE3": 3}
 
 
 def read(raw: bytes) -> Any:
-    """Raises ValueError if the pickle is incomplete, or has opcodes that no scheduler writes."""
+    """Returns the content of a pickle as plain data, without executing it.
+
+    Raises ValueError if the pickle is too large or incomplete, or has opcodes that no scheduler
+    writes.
+    """
     if len(raw) > BYTES_MAX:
         raise ValueError(
             f"the scheduler's pickled data has more than {BYTES_MAX >> 20} MiB, which is the "

@@ -18,7 +18,10 @@ _YAML_TAG = "tag:yaml.org,2002:"
 
 
 class Document(NamedTuple):
-    """`line` is where the value starts, or 0 if the whole file is one line."""
+    """One parsed YAML or JSON document.
+
+    `line` is the line on which the value starts, or 0 if the whole file is one line.
+    """
 
     line: int
     value: Any

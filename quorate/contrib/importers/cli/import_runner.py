@@ -68,7 +68,9 @@ class Refusal(NamedTuple):
 
 
 class Row(NamedTuple):
-    """An entry, or a schedule whose entry was removed, with the step that the import takes."""
+    """One row of the import's plan: an entry, or a schedule whose entry was removed, with the
+    action that the import takes.
+    """
 
     place: str
     entry: Entry | None
@@ -319,14 +321,17 @@ async def _runs(client: Client, body: Mapping[str, Any]) -> list[str] | Refusal:
 
 
 def _checked(row: Row, runs: list[str] | Refusal) -> Row:
-    """Validates a row. If the new definition is refused, the stored schedule stays unchanged."""
+    """Validates a row, and returns it with its next runs or as a refused entry.
+
+    If the new definition is refused, the stored schedule stays unchanged.
+    """
     assert row.step is not None
     assert isinstance(row.entry, Planned)
     before = row.step.before
     if isinstance(runs, Refusal) and before is not None and before.status == "ended":
         return row._replace(
             step=replace(row.step, does="keep")
-        )  # That is not an error in the file.
+        )  # A schedule that has already ended is not an error in the file.
     try:
         if isinstance(runs, Refusal):
             raise ValueError(runs.why)
@@ -418,7 +423,10 @@ def _alert_name(schedule_id: str) -> str:
 
 
 async def _each(act: Callable[[str], Coroutine[Any, Any, None]], ids: Sequence[str]) -> set[str]:
-    """Returns the ids that failed, and reports each error once. Stops if no node responds."""
+    """Calls `act` for each schedule id, and returns the ids for which it failed.
+
+    Each distinct error is reported once. Raises Unavailable if no node responds.
+    """
     failed: dict[str, list[str]] = {}
 
     async def one(schedule_id: str) -> None:

@@ -36,8 +36,11 @@ _SPOOL = re.compile(r"/(spool/cron|var/cron/tabs|var/at/tabs|etc/crontabs)/")
 
 
 class Read(NamedTuple):
-    """`assumptions` says what was assumed. `may_be_empty`: a source without entries is not an
-    error."""
+    """The entries that were read from one source.
+
+    `assumptions` tells the user what the reader assumed, such as the time zone. If `may_be_empty`
+    is true, a source without entries is not an error.
+    """
 
     entries: Sequence[Entry]
     assumptions: str
@@ -45,7 +48,9 @@ class Read(NamedTuple):
 
 
 def of_text(args: Namespace, place: str, text: str) -> Read:
-    """Raises UsageError for an unknown format."""
+    """Detects the format of a text, and reads its entries. Raises UsageError for an unknown
+    format.
+    """
     if text.lstrip().startswith(("```", "//")):
         raise UsageError(f"{place} starts with a Markdown fence or a // comment: remove that line")
     if (unit := _SYSTEMD.search(text)) and not _YAML.search(text):
@@ -203,7 +208,7 @@ def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
 
 
 def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | None:
-    """Returns None if the table does not exist."""
+    """Returns the rows of a table as dicts, or None if the query fails, as for a missing table."""
     cursor = connection.cursor()
     try:
         cursor.execute(f"SELECT * FROM {table} ORDER BY id")

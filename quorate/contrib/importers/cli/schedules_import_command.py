@@ -17,8 +17,9 @@ FieldsOf = Callable[[Namespace], dict[str, Any]]
 def add(
     parser: ArgumentParser, overrides: Iterable[tuple[str, Mapping[str, Any]]], fields_of: FieldsOf
 ) -> None:
-    """Declares the verb. `overrides` are the flags of `schedules create` that apply to every
-    imported schedule."""
+    """Adds the options of `quorate schedules import` to the parser. `overrides` are the flags of
+    `schedules create` that apply to every imported schedule.
+    """
     command(parser, partial(run_import, fields_of))
     parser.add_argument(
         "files",
