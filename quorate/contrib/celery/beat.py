@@ -156,7 +156,7 @@ class Beat:
         self._stopped.set()
 
     def run(self) -> None:
-        """Returns after `stop`."""
+        """Checks the custom schedules and sends their due tasks, until `stop` is called."""
         signals.beat_init.send(self)
         entries = _custom_entries(self._app)
         longest = self._app.conf.beat_max_loop_interval or PAUSE_MAX_SECONDS
@@ -180,11 +180,11 @@ class Beat:
 
     @property
     def app(self) -> Celery:
-        """Receivers of `beat_init` read `sender.app`."""
+        """The Celery application, which receivers of `beat_init` read as `sender.app`."""
         return self._app
 
     def _check(self, name: str, entry: Mapping[str, Any]) -> float:
-        """Returns the seconds until the next check."""
+        """Sends the entry's task if it is due, and returns the seconds until the next check."""
         app, tag = self._app, f"beat:{_id(self._app.main, name)}"[:128]
         if name not in self._last_runs:  # after a restart, the cluster knows the last run
             client, thread = app.scheduler.sync_parts()

@@ -211,7 +211,9 @@ class Signature(dict[str, Any]):
         return run_canvas(self.clone(args, kwargs, **options), bool(throws))
 
     def freeze(self, _id: str | None = None, **more: Any) -> Any:
-        """Assigns the task ids before anything is sent, and returns the future result."""
+        """Assigns the task ids without sending anything, and returns the result object for those
+        ids.
+        """
         from .canvas_to_steps import plan_of, result_of
 
         self._assign_ids(_id)
@@ -283,7 +285,9 @@ class LazyHeader(list[Signature]):
 
 
 def _members(tasks: tuple[Any, ...], app: Celery | None) -> list[Signature]:
-    """Accepts `group(a, b)` as well as `group([a, b])`."""
+    """Returns the arguments as a list of signatures, for `group(a, b)` and `group([a, b])`
+    alike.
+    """
     several = tasks[0] if len(tasks) == 1 and not isinstance(tasks[0], Mapping) else tasks
     return [signature(each, app=app) for each in several]
 
@@ -324,8 +328,12 @@ class _Several(Signature):
         self.kwargs["tasks"] = _members((tasks,), self._app)
 
     def _assign_member_ids(self, wanted_last: str | None = None) -> None:
-        """As in Celery, a chain writes the ids into its signatures, and a group into copies. A
-        chain that has one signature several times uses copies too, so that the ids differ."""
+        """Assigns task ids to the members.
+
+        As in Celery, a chain writes the ids into its own signatures, and a group into copies. A
+        chain that contains the same signature several times uses copies too, so that the ids
+        differ.
+        """
         parts = [*map(id, _frozen_in_place(self))]
         if not isinstance(self, chain) or len({*parts}) < len(parts):
             self.tasks = [each.clone() for each in self.tasks]

@@ -81,7 +81,9 @@ def send(node: Signature) -> Any:
 
 
 def _check(app: Celery, plan: Plan, *, is_part: bool = False) -> None:
-    """Refuses bad options before anything is sent, also those of later steps and callbacks."""
+    """Validates the options of every task in the plan before anything is sent, including later
+    steps and callbacks.
+    """
     is_plain = _is_plain(plan) and not is_part
     for task in plans.tasks_in(plan):
         options = options_of(app, task)
@@ -122,8 +124,11 @@ class Sender:
         return Store(self.app)
 
     def send(self, plan: Plan, lineage: dict[str, Any], member: Member | None = None) -> Any:
-        """Submits the first step and returns the result of the last. `lineage` has options for the
-        first tasks, and `member` is the place in a chord that gets the result."""
+        """Submits the plan's first step, and returns the result object of its last step.
+
+        `lineage` has options for the first tasks. `member` is the position in a chord's header that
+        receives the plan's result.
+        """
         start = len(self._sent)
         is_plain = _is_plain(plan) and member is None
         if is_plain and isinstance(plan[0], group) and plan[0].id is None:
@@ -178,8 +183,11 @@ class Sender:
         return Message()
 
     def _claim(self, name: str, task_id: str) -> None:
-        """Validates and claims a task id that the caller chose. An id that names an earlier job
-        needs a record, so that lookups find the new job."""
+        """Validates and claims a task id that the caller chose.
+
+        If the task id contains the id of an earlier job, a state record is stored, so that lookups
+        find the new job.
+        """
         if task_id.isdecimal():
             raise ValueError(
                 f"task {name}: a task_id that has only digits is not supported, because it could "
@@ -234,7 +242,9 @@ class Sender:
         return False
 
     def add_unlock(self, message: Message, job_ids: list[str]) -> None:
-        """Submits a job that checks the header of a chord once these jobs have ended."""
+        """Submits a `celery.chord_unlock` job, which checks a chord's header after
+        `job_ids` end.
+        """
         options = internal_options(message.queue or "")
         options["depends_on"] = job_ids[-DEPENDENCIES_MAX + 1 :] or None
         self._batch.append((job_of(CHORD_UNLOCK, message, options, self.tenant_prefix), message))
@@ -276,13 +286,16 @@ class Sender:
 
 
 def accumulate(queue: str) -> Signature:
-    """Returns a task that returns the results of a group, for places that need exactly one
-    result."""
+    """Returns the signature of an internal task that collects a group's results into one result. It
+    is used where exactly one result is needed.
+    """
     return Signature(ACCUMULATE, queue=queue, task_id=uuid(), ignore_result=False)
 
 
 class WorkerSender(Sender):
-    """Sends what follows the job that a worker is running."""
+    """The `Sender` for a running job. It submits the job's next step, callbacks, replacement or
+    retry.
+    """
 
     def __init__(self, app: Celery, context: Context, message: Message) -> None:
         super().__init__(app)
@@ -372,7 +385,9 @@ class WorkerSender(Sender):
         self._hand_over(request, plan, request.id)
 
     def retry(self, request: Request, sig: Signature, error: dict[str, Any]) -> None:
-        """Retries in a new job. Options that `sig` does not change stay as they were."""
+        """Submits a new job that retries the task. Options that `sig` does not set keep their
+        values.
+        """
         message = self.message
         kept = {
             "queue": message.queue or self.context.queue,
@@ -416,11 +431,14 @@ class WorkerSender(Sender):
         return Message(is_continuation=True, retry_error=self._retry_error)
 
     def _claim(self, name: str, task_id: str) -> None:
-        """Does nothing. The first sender has checked the id, or it is the id of a task that was
-        replaced."""
+        """Skips the check of a task id. Either the first sender has already checked the id, or the
+        id belongs to a task that was replaced.
+        """
 
     def _token(self) -> str:
-        """Returns a chord token that is the same in every attempt, so a repeat finds its chord."""
+        """Returns a chord token that is the same in every attempt of the job, so that a later
+        attempt refers to the same chord.
+        """
         secret = self.message.id or self.message.nonce or self.message.root_id
         text = f"{secret} {self.context.job_id} {self._next_number('')}"
         return str(uuids.uuid5(uuids.NAMESPACE_OID, text))
@@ -429,8 +447,11 @@ class WorkerSender(Sender):
         return is_temporary(error) and (not self._waits or self.context.name in _INTERNAL_SENDERS)
 
     def _submit(self, requests: list[JobRequest]) -> list[Any]:
-        """Submits jobs that depend on the current job. The task has done its work by now, so an
-        outage or a used-up quota is waited out."""
+        """Submits jobs that depend on the current job.
+
+        The task has done its work by now, so the submission is retried for a while during an outage
+        or while a quota is used up.
+        """
         job_id = self.context.job_id
         for request in requests:
             request.depends_on = [*(request.depends_on or ()), job_id]

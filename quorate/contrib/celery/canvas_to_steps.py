@@ -34,12 +34,14 @@ Plan = list[Signature]
 
 
 def plan_of(node: Signature) -> Plan:
-    """Returns copies of the signatures, so the canvas can be sent again."""
+    """Returns the plan of a canvas. The plan has copies of the signatures, so the canvas can be
+    sent again.
+    """
     return _plan(node.clone())
 
 
 def _plan(node: Signature) -> Plan:
-    """Takes `node` apart, so it must be a copy."""
+    """Returns the plan of a canvas. This modifies `node`, so the caller must pass a copy."""
     if not isinstance(node, (chain, group, chord)):
         return [node]
     args, kwargs = node.given
@@ -106,7 +108,7 @@ def steps_of(member: Signature) -> Plan:
 
 
 def called(plan: Plan, args: Any, kwargs: Any, options: dict[str, Any]) -> Plan:
-    """Returns the plan with more arguments and options for the tasks that start it."""
+    """Returns the plan with these arguments and options added to the tasks that run first."""
     if not plan or not (args or kwargs or options):
         return plan
     first, *rest = plan
@@ -128,9 +130,11 @@ def is_lazy(step: Signature) -> bool:
 
 
 def add_links(plan: Plan, links: list[Any], errbacks: list[Any]) -> None:
-    """Attaches callbacks and errbacks to a plan. Callbacks follow the last step. Errbacks guard
-    every step but the headers of chords, because a failed header calls the errbacks of its body
-    once."""
+    """Attaches callbacks and errbacks to a plan.
+
+    Callbacks follow the last step. Errbacks are attached to every step except the headers of
+    chords, because a failed header calls the errbacks of its body once.
+    """
     if not (links or errbacks):
         return
     for step in plan:

@@ -168,7 +168,9 @@ def find(name: str | None) -> tuple[str, Celery]:
 
 
 def _place_of(app: Celery) -> tuple[str, Celery]:
-    """Finds the module of an application that starts its own worker, which has to import it."""
+    """Returns `module:name` and the application, for an application that starts its own worker. The
+    worker needs that path to import the application.
+    """
     from .worker_setup import place_of
 
     name, attribute = place_of(app)
@@ -204,7 +206,7 @@ def _worker(args: Any, spec: str, app: Celery) -> int:
         app.scheduler.lifecycle.runs_beat = args.beat
     command = ["worker", spec, "--log-level", args.loglevel]
     if not args.queues:
-        app.finalize()  # which imports the modules that may declare native tasks
+        app.finalize()  # Import the modules that may declare native tasks.
         native = {task.options.get("queue", "default") for task in app.scheduler.tasks.values()}
         args.queues = ",".join([*queues_of(app), *sorted(native - {*queues_of(app)})])
     command += ["--queues", args.queues]
@@ -223,7 +225,9 @@ def expand_node_name(pattern: str) -> str:
 
 
 def _beat(args: Any, spec: str, app: Celery) -> int:
-    """Runs beat until a signal arrives. If it exited when idle, a supervisor would restart it."""
+    """Runs beat until a signal arrives. Beat keeps running even if it has nothing to do, because a
+    process supervisor would restart it after an exit.
+    """
     from ...extend import configure_logging
     from .beat import Beat
     from .worker_setup import equip

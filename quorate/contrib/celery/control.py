@@ -35,8 +35,10 @@ INSTEAD = {
 
 
 class Inspect:
-    """Answers from the cluster's list of workers. As in Celery, each method returns a dict by the
-    worker's name, or None if there is no worker."""
+    """Implements `app.control.inspect()` from the cluster's list of workers.
+
+    As in Celery, each method returns a dict by worker name, or None if there is no worker.
+    """
 
     def __init__(self, app: Celery, destination: Iterable[str] | None) -> None:
         self._app = app
@@ -87,7 +89,9 @@ class Inspect:
         } or None
 
     def revoked(self) -> dict[str, Any] | None:
-        """Revocations apply to the whole cluster, so every worker has the same list."""
+        """Returns the ids of the revoked tasks, by worker name. Revocations apply to the whole
+        cluster, so every worker has the same list.
+        """
         if not (workers := self._workers()):
             return None
         store = Store(self._app)
@@ -107,14 +111,20 @@ class Inspect:
 
 
 async def _message_in(store: Store, job: JobView) -> Message:
-    """Raises AccessDenied if the key may not see the payload, which has the task's id."""
+    """Returns the job's message, which has the task id. Raises AccessDenied if the API key may not
+    see payloads.
+    """
     if job.payload is None:
         await store.client.transport.require_shown(job.job_id)
     return await store.message_in(job)
 
 
 async def _revoked_ids(store: Store, names: set[str]) -> set[str]:
-    """A revocation cancels the task's job if it can, and otherwise leaves a record."""
+    """Returns the ids of revoked tasks.
+
+    A revocation cancels the task's job if it can, and otherwise leaves a state record, so both are
+    searched.
+    """
     found: set[str] = set()
     prefix = task_tag("")
     for filters in ({"status": "pending", "name": STATE}, {"status": "cancelled"}):

@@ -70,7 +70,7 @@ def _call_back(task: Task, request: Request, outcome: Outcome, throws: bool) -> 
 
 
 def run_canvas(node: Signature, throws: bool) -> Any:
-    """Returns the result of the last step that ran."""
+    """Runs a canvas in this process, and returns the result of the last step that ran."""
     last = _run_plan(plans.plan_of(node), throws)
     return GroupResult(uuid(), app=node.app) if last is None else last
 

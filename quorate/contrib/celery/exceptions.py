@@ -56,7 +56,7 @@ class TaskPredicate(CeleryError):
 
 
 class Retry(TaskPredicate, RetryLater):
-    """The task runs again. Raised by `self.retry`."""
+    """Raised by `self.retry` to end this run of the task and run it again later."""
 
     def __init__(
         self,

@@ -64,7 +64,7 @@ class Replaced(BaseException):
 
 
 class ExceptionInfo:
-    """What Celery's hooks and signals get as `einfo`."""
+    """An exception with its traceback, which Celery's hooks and signals receive as `einfo`."""
 
     def __init__(self, error: BaseException) -> None:
         self.exception, self.type = error, type(error)
@@ -190,7 +190,9 @@ class Returned(msgspec.Struct, omit_defaults=True):
 
 
 class RetryCheckpoint(msgspec.Struct, omit_defaults=True):
-    """The checkpoint that a job leaves for its next attempt. It has only changed arguments."""
+    """The checkpoint that a job leaves for its next attempt. `args` and `kwargs` are set only if a
+    retry has changed them.
+    """
 
     retries: int = 0
     until: float = 0.0  # When the retry is due, in seconds since 1970.
@@ -337,7 +339,10 @@ def _stores_result(task: Task, message: Message) -> bool:
 
 
 def _why_revoked(sender: WorkerSender, request: Request) -> str | None:
-    """Finds the revocations that the cluster cannot apply by itself."""
+    """Returns why the task must not run (it has expired or was revoked), or None.
+
+    This check covers the revocations that the cluster cannot apply by itself.
+    """
     if request.expires and datetime.fromisoformat(request.expires) <= datetime.now(UTC):
         return states.EXPIRED
     if sender.message.may_be_revoked or sender.context.attempt > 1:

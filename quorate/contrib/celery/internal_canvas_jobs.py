@@ -183,7 +183,10 @@ def _results(header: Member, outcomes: dict[int, tuple[str, State | None]]) -> l
 
 
 def with_chord_results(app: Celery, args: list[Any]) -> list[Any]:
-    """Replaces the reference that `_unlock` passes to a body in place of large results."""
+    """Returns the arguments of a chord's body, with the header's results filled in.
+
+    If the results are large, `_unlock` passes a reference instead, and this function resolves it.
+    """
     if not (args and isinstance(args[0], dict) and args[0].keys() == {RESULTS_OF}):
         return args
     header, store = Member(*args[0][RESULTS_OF]), Store(app)

@@ -49,7 +49,7 @@ UNUSED = frozenset(
         *("retry", "retry_policy", "connection", "producer", "publisher", "compression"),
         *("add_to_parent", "shadow", "delivery_mode", "mandatory", "immediate", "reply_to"),
         *("router", "route_name", "chord", "argsrepr", "kwargsrepr", "backend", "result_cls"),
-        *("MessageGroupId", "MessageDeduplicationId"),  # of Amazon SQS
+        *("MessageGroupId", "MessageDeduplicationId"),  # options of Amazon SQS
     }
 )
 
@@ -74,7 +74,9 @@ def request_of(
 
 
 def job_of(name: str, message: Message, options: dict[str, Any], tenant_prefix: str) -> JobRequest:
-    """Adds what the canvas of the message needs to the options of its job."""
+    """Builds the job request for a message. It adds the tenant prefix, and the chord tag and
+    failure handler that the message's canvas needs.
+    """
     canvas = message.canvas
     options = {**options, "queue": tenant_prefix + options["queue"]}
     tags = [ids.chord_tag(canvas.member.chord)] if canvas.member else []
@@ -86,13 +88,16 @@ def job_of(name: str, message: Message, options: dict[str, Any], tenant_prefix: 
 
 
 def internal_options(queue: str) -> dict[str, Any]:
-    """Returns the options of jobs that only move a canvas on. They are short and safe to repeat."""
+    """Returns the options of the internal jobs that advance a canvas. These jobs are short and safe
+    to repeat.
+    """
     return {"queue": queue, "priority": 1, "max_retries": LOSSES_MAX, "timeout": NO_LIMIT_SECONDS}
 
 
 def _failure_handler(queue: str, tags: list[str]) -> JobRequest:
-    """Returns the job that the cluster submits however the task fails, even if its worker is
-    lost."""
+    """Returns the `on_failure` job, which the cluster submits after any failure of the task,
+    including the loss of its worker.
+    """
     options = {**internal_options(queue), "tags": tags or None}
     return job_request(ON_FAILURE, {"protocol": PROTOCOL}, options)
 
@@ -120,8 +125,11 @@ def options_of(app: Celery, sig: Signature) -> dict[str, Any]:
 def job_options(
     app: Celery, sig: Signature, message: Message, *, is_step: bool = False
 ) -> dict[str, Any]:
-    """Returns the options of the job and puts everything else into `message`. Sends no signal.
-    `is_step`: the job belongs to a schedule, so its times count from each run."""
+    """Returns the job's options, and writes the rest of the task call into `message`.
+
+    No Celery signal is sent. `is_step` means that the job belongs to a schedule, so its times count
+    from each run.
+    """
     given, task = options_of(app, sig), app.tasks.get(str(sig.task))
     args, kwargs = list(sig.args), dict(sig.kwargs)
     if getattr(task, "pydantic", False):

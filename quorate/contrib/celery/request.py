@@ -19,7 +19,7 @@ PROTOCOL = 2
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A place in the header of a chord. `chord` is unique to one run of the chord."""
+    """A task's position in the header of a chord. `chord` identifies one run of the chord."""
 
     chord: str
     index: int
@@ -84,7 +84,9 @@ class Message(msgspec.Struct, omit_defaults=True, kw_only=True, forbid_unknown_f
 
     @property
     def is_workflow_step(self) -> bool:
-        """Whether a workflow of protocol 1 passes the output of this job on."""
+        """Whether the job is a step of a native workflow that needs the job's output. Only messages
+        of protocol 1 are such steps.
+        """
         return self.protocol == 1 and self.root_id is not None and self.ignore_result is False
 
 

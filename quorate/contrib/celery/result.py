@@ -56,7 +56,9 @@ class ResultBase:
 
 
 class AsyncResult(ResultBase):
-    """The result of one task. `job_id` is the job that the task was sent as, if that is known."""
+    """The result of one task. `job_id` is the id of the job submitted for the task, if it
+    is known.
+    """
 
     args = UnsupportedAttribute("use self.request.args inside the task")
     kwargs = UnsupportedAttribute("use self.request.kwargs inside the task")
@@ -366,7 +368,7 @@ class GroupResult(ResultSet):
 
     @classmethod
     def restore(cls, id: str, backend: Any = None, app: Celery | None = None) -> Any:
-        """Returns None for a group that was not saved."""
+        """Returns the group result that was saved under this id, or None if there is none."""
         from .app import current_application
         from .states_beyond_job_status import Store
 

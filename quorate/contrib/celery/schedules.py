@@ -138,7 +138,7 @@ class schedule(BaseSchedule):
 
 
 class solar:
-    """Not supported. Creating a solar schedule raises ImproperlyConfigured."""
+    """A placeholder for Celery's solar schedules. Creating one raises ImproperlyConfigured."""
 
     def __init__(self, *args: Any, **more: Any) -> NoReturn:
         raise ImproperlyConfigured(

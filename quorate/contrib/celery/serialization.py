@@ -91,7 +91,11 @@ def _required_codec() -> Codec:
 
 
 def _exactly(value: Any, codec: Codec) -> Any:
-    """Lists, dicts and plain values stay readable. The rest goes through the serializer."""
+    """Encodes a value with the application's custom serializer.
+
+    Lists, dicts with string keys and plain values stay readable JSON. Only other values go through
+    the serializer.
+    """
     kind = type(value)
     if kind in PLAIN:
         return value

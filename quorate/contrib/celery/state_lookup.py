@@ -69,7 +69,10 @@ class ObservedState(msgspec.Struct):
 
 
 class Lookup:
-    """Follows one task, for code without an event loop. `job_id` is the job it was sent as."""
+    """Reads, awaits or revokes one task, for code without an event loop.
+
+    `job_id` is the id of the job that was submitted for the task, if it is known.
+    """
 
     def __init__(self, app: Celery, task_id: str, job_id: str | None = None) -> None:
         self._app = app
@@ -163,7 +166,9 @@ class Lookup:
         return None
 
     async def _named_job(self) -> JobView | None:
-        """Returns the job that can be found without a search."""
+        """Returns the job that `job_id` or the task id names, or None. This needs no search
+        by tag.
+        """
         job_id, store = self._job_id or ids.job_id_in(self._id), self._store
         if job_id is None:
             return None
@@ -177,7 +182,7 @@ class Lookup:
         return job if is_same and job.name != STATE else None
 
     async def _is_void(self, job: JobView) -> bool:
-        """Returns whether the job says nothing about the state of its task."""
+        """Returns whether the job must be ignored when the state of its task is determined."""
         if job.name == STATE:
             return job.payload is not None and "void" in await self._store.record_in(job)
         if job.status == "skipped":  # The job that sent it has failed, and that failure counts.
@@ -257,7 +262,7 @@ class Lookup:
         await self._cancel(job, terminate)
 
     async def _cancel(self, job: JobView | None, terminate: bool) -> bool:
-        """Returns whether the task cannot start any more."""
+        """Cancels the task's job if possible, and returns whether the task can no longer start."""
         if job is None or (job.status == "running" and not terminate):
             return False
         if job.name == STATE:

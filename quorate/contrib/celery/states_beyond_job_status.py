@@ -151,7 +151,10 @@ def _revocation_key(task_id: str, queue: str) -> str:
 
 
 class Store:
-    """Reads jobs and writes records. A worker that serves several tenants gives `tenant_prefix`."""
+    """Reads the jobs of Celery tasks, and writes state records (see the module docstring).
+
+    A worker that serves several tenants passes `tenant_prefix`.
+    """
 
     def __init__(self, app: Celery, queue: str | None = None, tenant_prefix: str = "") -> None:
         self.app = app
@@ -160,8 +163,11 @@ class Store:
         self._prefix = tenant_prefix
 
     def run(self, work: Coroutine[Any, Any, T], *, on_loop: bool = False) -> T:
-        """Runs a coroutine of the client, or with `on_loop` one that uses asyncio itself. Raises
-        OperationalError if the cluster cannot be reached."""
+        """Runs a coroutine of the client, and blocks until it returns.
+
+        Pass `on_loop` for a coroutine that uses asyncio itself and so needs an event loop. Raises
+        OperationalError if the cluster cannot be reached.
+        """
         try:
             return self._thread.run(work) if on_loop else self._thread.call(work)
         except Unavailable as error:
@@ -236,7 +242,11 @@ class Store:
                     await self.client.jobs.cancel(job.job_id)
 
     async def _has_revocation(self, task_id: str) -> bool:
-        """Checks the job's queue, and the default queue, which every revocation in advance uses."""
+        """Returns whether a revocation record exists for the task.
+
+        It searches the job's queue and the default queue, where every revocation in advance is
+        stored.
+        """
         for queue in dict.fromkeys((self._queue, self.app.conf.task_default_queue)):
             key = _revocation_key(task_id, queue)
             try:

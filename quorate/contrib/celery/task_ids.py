@@ -37,7 +37,9 @@ def task_id_of(message: Message, job_id: str) -> str:
 
 
 def job_id_in(task_id: str) -> str | None:
-    """Returns the job that the id names. The caller has to check that the job has this task id."""
+    """Returns the job id that a task id contains, or None. The caller must check that this job
+    really has the task id.
+    """
     if task_id.isascii() and task_id.isdecimal():
         return task_id
     found = _WITH_JOB_ID.fullmatch(task_id)

@@ -34,7 +34,7 @@ def announce(app: Celery, job: EndedJob) -> None:
     store = Store(app)
     message = store.run(store.message_in(view))
     is_terminated = False
-    if view.attempt and not is_expired:  # it was running, or waiting for a retry
+    if view.attempt and not is_expired:  # The job was running, or waiting for a retry.
         events = [each.event for each in thread.call(client.jobs.timeline(job.id))]
         is_terminated = events[-2:-1] == ["started"]
     task_id = ids.task_id_of(message, job.id)

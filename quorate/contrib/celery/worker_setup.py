@@ -31,7 +31,10 @@ WARM_SECONDS = 86_400.0  # Like Celery, let running tasks finish at shutdown.
 
 
 class CeleryScheduler(FrameworkScheduler):
-    """`app.scheduler`. It may have native tasks too, declared with `@app.scheduler.task()`."""
+    """The native Quorate application behind a Celery application, available as `app.scheduler`.
+
+    It may have native tasks too, declared with `@app.scheduler.task()`.
+    """
 
     def __init__(self, celery: Celery) -> None:
         self.celery = celery

@@ -40,7 +40,10 @@ SETTINGS_VARIABLE = "_QUORATE_CELERY_SETTINGS"
 
 
 class Lifecycle:
-    """The worker of one application. `runs_beat` is the flag `-B`."""
+    """Sends Celery's signals when an application's worker and its pool processes start and stop.
+
+    If `runs_beat` is set (the flag `-B`), the worker also runs beat.
+    """
 
     def __init__(self, app: Celery) -> None:
         self.runs_beat = False

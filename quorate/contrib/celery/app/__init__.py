@@ -367,8 +367,11 @@ def _import_views() -> None:
 
 
 def _import_related(package: str, related_name: str | None) -> None:
-    """As in Celery, a package without the related module is skipped, and a missing package is
-    replaced by its parent. If the parent is missing too, the name is an error."""
+    """Imports `package` and its module `related_name`, for `autodiscover_tasks`.
+
+    As in Celery, a package without the related module is skipped, and a missing package is replaced
+    by its parent. If the parent is missing too, the import raises an error.
+    """
     try:
         importlib.import_module(package)
     except ModuleNotFoundError as error:

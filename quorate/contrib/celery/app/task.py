@@ -107,7 +107,7 @@ class Task:
 
     @property
     def __header__(self) -> Callable[..., Any]:
-        """The function whose parameters a caller has to fill."""
+        """The function whose signature the arguments of a call must match."""
         return self.run
 
     def check_arguments(self, args: Iterable[Any], kwargs: Mapping[str, Any]) -> None:
@@ -289,7 +289,9 @@ class Task:
         return self.on_replace(sig)
 
     def on_replace(self, sig: Signature) -> NoReturn:
-        """Sends the replacement. Subclasses may change it first."""
+        """Sends the signature that replaces this task. Subclasses may change the signature
+        first.
+        """
         from ..execution import Replaced
 
         request = self.request

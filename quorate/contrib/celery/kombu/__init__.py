@@ -12,7 +12,7 @@ from typing import Any
 
 
 class Exchange:
-    """Accepted in settings, and ignored."""
+    """A stand-in for kombu's `Exchange`. Settings may contain it, but it has no effect."""
 
     def __init__(self, name: str = "", type: str = "direct", **more: Any) -> None:
         self.name, self.type = name, type
