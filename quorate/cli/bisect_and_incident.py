@@ -147,8 +147,8 @@ def _replay(args: argparse.Namespace, show: Callable[[Any], None], *words: str) 
 
 
 async def _save_log(file: str, since: datetime, client: Client) -> list[str]:
-    """Downloads the log. Returns the --quiet arguments, which give the period since the last log
-    entry, if that is known."""
+    """Downloads the log to `file`, and returns the replay's --quiet arguments. They give the period
+    from the last log entry until now, and are empty if that period is unknown."""
     from ..errors import QuorateError
 
     quiet: list[str] = []
@@ -162,8 +162,8 @@ async def _save_log(file: str, since: datetime, client: Client) -> list[str]:
 
 
 def _start_times(args: argparse.Namespace) -> list[datetime]:
-    """Returns the start times to try, latest first. Most problems are recent, and a node's whole
-    log may be gigabytes."""
+    """Returns the times from which to search the log, latest first. Most problems are recent, and a
+    node's whole log may be gigabytes."""
     try:
         if args.since:
             return [past_moment(args.since)]

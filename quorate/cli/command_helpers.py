@@ -27,8 +27,11 @@ Work = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Shown]]
 
 
 def ask(commands: Commands, name: str, work: Work, help: str) -> argparse.ArgumentParser:
-    """Adds a subcommand that runs `work` with a client. A command that reads standard input must
-    use `leaf` and read first: Ctrl-C would cancel `work` without interrupting the read."""
+    """Adds a subcommand that runs `work` with a client and prints the result.
+
+    A command that reads standard input must use `leaf` instead, and read before it starts any async
+    work. Inside `work`, Ctrl-C would cancel the coroutine without interrupting the read.
+    """
 
     def run(args: argparse.Namespace) -> None:
         show = with_client(args, lambda client: work(client, args))

@@ -196,8 +196,9 @@ def build_parser() -> argparse.ArgumentParser:
 
 
 def _split(arguments: list[str]) -> tuple[list[str], list[str]]:
-    """Separates our arguments from those that are passed on: everything after `node`, and
-    everything after `--` in `backup restore`."""
+    """Splits the command line into the arguments that this program parses and the arguments that it
+    passes on. Everything after `node` is passed on, as is everything after `--` in
+    `backup restore`."""
     if arguments[:1] == ["node"]:
         return arguments[:1], arguments[1:]
     if "--" not in arguments or arguments[:2] != ["backup", "restore"]:

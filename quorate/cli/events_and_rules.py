@@ -76,8 +76,8 @@ async def run_on(client: Client, args: argparse.Namespace) -> Shown:
 
 
 async def _require_same(client: Client, name: str, event: str) -> None:
-    """Raises UsageError if the rule exists for another event. The user probably wants both
-    rules."""
+    """Raises UsageError if a rule with this name already exists for another event. The user
+    probably wants a second rule, and not to replace the existing rule."""
     try:
         old = await client.rules.get(name)
     except NotFound:

@@ -1,4 +1,4 @@
-"""`quorate messages ...`: the mailboxes of jobs."""
+"""`quorate messages`: send messages to the mailboxes of jobs, and inspect those mailboxes."""
 
 from __future__ import annotations
 

@@ -138,10 +138,11 @@ def variable(flag: str, scope: str = "") -> str:
 def option(
     parser: argparse.ArgumentParser, flag: str, *, scope: str = "", short: str = "", **kwargs: Any
 ) -> None:
-    """Adds a flag whose default comes from its environment variable. argparse converts both.
+    """Adds a flag whose default comes from its environment variable. argparse converts the
+    variable's value in the same way as the flag's.
 
-    `scope` separates variables with different meanings: a node's QUORATE_NAME must not filter `jobs
-    list`.
+    `scope` becomes part of the variable's name, to separate flags that share a name but differ in
+    meaning. For example, a node's QUORATE_NAME must not filter `jobs list`.
     """
     name = variable(flag, scope)
     value = os.environ.get(name, "")
@@ -177,7 +178,7 @@ def _switch(name: str, value: str) -> bool:
 
 def common_options(parser: argparse.ArgumentParser, heeded: Container[str] = COMMON) -> None:
     """Adds the global options, which are accepted before and after every command. The help shows
-    only those in `heeded`."""
+    only the options in `heeded`."""
     group = parser.add_argument_group("anywhere")
     for flag, how in COMMON.items():
         shown = how if flag in heeded else {**how, "help": argparse.SUPPRESS}

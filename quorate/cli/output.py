@@ -21,7 +21,8 @@ WHOLE = ("why",)  # Columns that are never truncated, because their end matters 
 
 
 def json_choice(args: argparse.Namespace) -> bool | None:
-    """Returns what --json or --no-json, or else QUORATE_JSON, asks for. None if neither is set."""
+    """Returns whether the user asked for JSON, or None if the user made no choice. --json and
+    --no-json take precedence over QUORATE_JSON."""
     chosen: bool | None = getattr(args, "json", None)
     return switch_variable("QUORATE_JSON") if chosen is None else chosen
 

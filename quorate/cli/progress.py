@@ -24,8 +24,9 @@ def doing(what: str) -> Iterator[None]:
 
 @contextmanager
 def progress(rest: Callable[[], str]) -> Iterator[Callable[[int], None]]:
-    """Yields a callback that shows the number of jobs done so far, and erases the line at the end.
-    If Ctrl-C or a lost response interrupts the command, prints the advice that `rest` returns."""
+    """Yields a callback that shows the number of jobs done so far. The line is erased when the
+    block ends. If Ctrl-C or a lost response interrupts the command, prints the advice from
+    `rest()`."""
     from ..errors import OutcomeUnknown, Unavailable
 
     width = done = 0

@@ -41,7 +41,8 @@ async def run_answer(client: Client, args: Namespace) -> Shown:
 
 
 def _value(given: str, schema: Any) -> Any:
-    """Parses the answer as JSON. It stays a string if it is not JSON or a string is expected."""
+    """Parses the answer as JSON. Returns the text unchanged if it is not JSON, or if the schema
+    expects a string and the text is not a JSON string."""
     import msgspec
 
     try:

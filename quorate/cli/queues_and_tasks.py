@@ -170,8 +170,8 @@ async def run_tasks(client: Client, args: Namespace) -> Shown:
 
 
 def _options_text(declared: dict[str, Any]) -> str:
-    """Formats the declared options, with the values of only the simple ones. `quorate tasks show`
-    has the others."""
+    """Formats a task's declared options as `name=value`. An option whose value is a list or a dict
+    appears by name only; `quorate tasks show` prints its value."""
     return " ".join(
         name if isinstance(value, dict | list) else f"{name}={value}"
         for name, value in declared["options"].items()
@@ -304,7 +304,8 @@ def breaker_text(state: str) -> str:
 
 
 def limits_of(args: Namespace, *, needed: bool) -> dict[str, Any]:
-    """Returns the limits that the flags set. Raises UsageError if there are none and `needed`."""
+    """Returns the limits that the flags set. If `needed` is true, raises UsageError when the flags
+    set no limit."""
     limits: dict[str, Any] = {}
     if args.concurrency is not None:
         limits["concurrency"] = _count(args.concurrency)

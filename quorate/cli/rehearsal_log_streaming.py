@@ -36,9 +36,13 @@ async def follow(
     judge: Judge,
     judge_past: Callable[[], Awaitable[bool]] | None = None,
 ) -> None:
-    """Follows the log for `seconds`, and passes each round to `judge` while the next one is
-    collected. `judge_past` is called once the first backup exists, so that the earlier log reaches
-    that backup. Raises Unavailable if no node is readable for a minute."""
+    """Follows the log for `seconds`, and passes each round to `judge` while the next round is
+    collected.
+
+    `judge_past` checks the log from before the first round. It is called once the first backup
+    exists, so that the log it fetches extends up to that backup. Raises Unavailable if no node is
+    readable for a minute.
+    """
     ends, length, before = time.monotonic() + seconds, FIRST_SECONDS, None
     has_begun = asyncio.Event()
 
@@ -73,9 +77,12 @@ async def follow(
 
 
 class Round:
-    """Collects one round in a folder, which may already hold the first backup. `has_begun` is set
-    once that backup exists. The round lasts at least until `judging` is done, because nodes do not
-    retain their log for a reader that pauses."""
+    """Collects one round (a backup, the log after it and a second backup) in a folder.
+
+    The folder may already hold the first backup. `has_begun` is set once that backup exists. The
+    round lasts at least until `judging`, the previous check, is done, because nodes do not retain
+    their log for a reader that pauses.
+    """
 
     def __init__(
         self, client: Client, folder: Path, has_begun: asyncio.Event, judging: asyncio.Future[bool]

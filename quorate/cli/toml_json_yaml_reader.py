@@ -18,8 +18,8 @@ YAML = (".yaml", ".yml")
 
 
 def read_document(path: str, *, has_yaml: bool = False) -> Any:
-    """Parses a file. The extension, in any case, selects the format; without a known extension, the
-    first characters do."""
+    """Parses a TOML or JSON file, or also a YAML file if `has_yaml` is set. The extension selects
+    the format, ignoring case. If the extension is unknown, the first characters decide."""
     import tomllib
 
     ending = Path(path).suffix.lower()

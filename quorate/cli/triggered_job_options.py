@@ -46,7 +46,7 @@ def started(args: Namespace) -> StartedRequest:
     if args.key is not None:
         fields["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
     try:
-        # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
+        # Go through JSON, because `convert` cannot build the raw payload of a follow-up job.
         return msgspec.json.decode(msgspec.json.encode(fields), type=StartedRequest)
     except msgspec.ValidationError as error:
         raise UsageError(f"the value of --job is invalid: {error}") from None

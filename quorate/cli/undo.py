@@ -73,7 +73,8 @@ def run(args: Namespace) -> int:
 
 
 async def _tasks(jobs: list[ItemResult], client: Client) -> list[str]:
-    """Returns the task name of each job as a suffix, because an id alone tells the user little."""
+    """Returns a suffix with the task name for each job, such as ` (send_mail)`, because an id alone
+    tells the user little. The suffix is empty if the job cannot be fetched."""
     import asyncio
 
     found = await asyncio.gather(

@@ -111,9 +111,11 @@ def _program_in(path: Path) -> tuple[list[str], dict[str, str]]:
 
 
 def _rehearse(args: argparse.Namespace, folder: Path, ask: Callable[[Work], Any]) -> int:
-    """Fetches the existing log and replays it. A busy cluster's log has snapshots to compare with.
-    If there are none, or a digest differs, a node's state is fetched too, which shows the fields
-    that differ."""
+    """Fetches the existing log, replays it and returns the exit code.
+
+    A busy cluster's log contains snapshots to compare the replayed state with. If the log has no
+    snapshot, or if a digest differs, a node's state is also fetched, to show which fields differ.
+    """
     file, state = folder / "log.tar", folder / "state.tar"
     marks = ask(_marks)
     code, found = 1, None
@@ -211,8 +213,8 @@ async def _fetch_state(file: Path, client: Client) -> None:
 
 
 async def _fetch_log(file: Path, tried: int, client: Client) -> None:
-    """Downloads recent log. A retry first waits a second, since the log may come from backups,
-    which are updated once a second."""
+    """Downloads the recent part of the log to `file`. A retry (`tried` > 0) first waits a second,
+    because the log may come from backups, which are updated once a second."""
     import asyncio
 
     async def ask(node: Client) -> None:

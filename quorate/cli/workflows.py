@@ -192,7 +192,8 @@ def _changed(view: WorkflowView) -> Shown:
 
 
 def drawing(view: WorkflowView) -> Iterator[str]:
-    """Draws the DAG as a tree. Each step appears under its last dependency and names the others."""
+    """Yields the lines that draw the workflow's DAG as a tree. Each step appears under its last
+    dependency, and its line names its other dependencies."""
     reason = f": {view.reason}" if view.reason else ""
     yield f"{view.name} {view.id} {view.status}{reason}"
     places = {step.id: place for place, step in enumerate(view.steps)}

@@ -90,7 +90,7 @@ def run_verify(args: argparse.Namespace) -> int:
     known = _read(args.file) if args.file is not None else []
     there = with_client(args, lambda client: _since(client, None))
     begins, ends = (known[0].number or 0, known[-1].number or 0) if known else (0, 0)
-    # The cluster's entries continue the file. An entry that is in both must be equal.
+    # Append the cluster's entries to the file's. An entry that is in both must be identical.
     found = [*known, *(entry for entry in there if (entry.number or 0) >= ends)]
     wrong = faults(found)
     if (
@@ -116,7 +116,7 @@ async def _newest(client: Client, limit: int, tenant: str | None) -> list[AuditE
 
 
 async def _since(client: Client, last: AuditEntry | None) -> list[AuditEntry]:
-    """Returns the entries after `last`, oldest first."""
+    """Returns the audit entries after `last`, or all entries if `last` is None, oldest first."""
     found: list[AuditEntry] = []
     async for entry in client.access.audit():
         if last is not None and last.number is not None and entry.number is not None:

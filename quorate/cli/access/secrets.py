@@ -1,4 +1,4 @@
-"""`quorate secrets ...`: values that payloads refer to by name."""
+"""`quorate secrets`: manage secrets, the stored values that payloads refer to by name."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def _report(args: Namespace, view: SecretView) -> int:
 
 
 def _value(args: Namespace) -> str:
-    """Reads the secret from a prompt, stdin or a file, and strips a final newline. It is never an
-    argument, which other users of the machine could see."""
+    """Reads the secret from a prompt, stdin or a file, and strips a final newline. The secret is
+    never a command-line argument, because other users of the machine can see arguments."""
     if args.file is None and sys.stdin.isatty():
         return getpass.getpass(f"{args.name}: ")
     data = sys.stdin.buffer.read() if args.file is None else args.file.read_bytes()

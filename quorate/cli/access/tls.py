@@ -198,7 +198,8 @@ def _read(path: Path) -> bytes:
 
 
 def _write(made: Pair, crt: Path, key: Path) -> tuple[Path, Path]:
-    """Writes both files or neither. It never overwrites a file, which a cluster may be using."""
+    """Writes the certificate and its key: either both files or neither. Raises UsageError instead
+    of overwriting a file, because a cluster may be using that file."""
     make_folder(crt.parent)
     for path in (crt, key):
         if path.exists():

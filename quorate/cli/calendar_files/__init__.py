@@ -36,20 +36,21 @@ class CalendarRefused(ValueError):
 
 
 class Wanted(Struct, frozen=True, kw_only=True):
-    """Which events count as holidays, and how ambiguous dates are read."""
+    """The import options, which select the events that count as holidays and say how to read
+    ambiguous dates."""
 
     # Import only these years. Endless recurring events are expanded for them.
     years: tuple[int, ...] = ()
     only: str = ""  # Text that the event's name must contain.
     category: str = ""
-    timezone: str = ""  # decides which days an event with a time covers
-    part_days: bool = False  # also days that an event covers only in part
+    timezone: str = ""  # The zone that decides which days an event with a time covers.
+    part_days: bool = False  # Also import days that an event covers only in part.
     dates: Literal["dmy", "mdy", ""] = ""  # how to read 03/04/2026
 
 
 class Event(Struct, frozen=True):
-    """Consecutive days with a label. `is_whole` is true if the event lasts from midnight to
-    midnight."""
+    """A calendar event: consecutive days with a label. `is_whole` is true if the event lasts from
+    midnight to midnight."""
 
     label: str
     days: tuple[date, ...]
@@ -115,7 +116,8 @@ def _decoded(raw: bytes, charset: str, notes: list[str]) -> str:
 
 
 def _rejoined(line: re.Match[bytes]) -> bytes:
-    """Moves each fold that splits a character to the end of the line. Line numbers stay valid."""
+    """Repairs an ICS line in which a fold (a line continuation) splits a UTF-8 character. Such
+    folds are moved to the end of the line, so that line numbers stay valid."""
     joined = _SPLIT_CHARACTER.sub(b"", line[0])
     return joined + b"\n " * (len(line[0].splitlines()) - len(joined.splitlines()))
 

@@ -77,7 +77,8 @@ def _refuse(faults: Sequence[str]) -> None:
 
 
 def _rows_of(text: str) -> list[Row]:
-    """Returns the non-empty rows, split at the separator that gives dates their own cells."""
+    """Parses the CSV text and returns its non-empty rows. Tries each separator, and chooses the
+    separator with which the most rows have a cell that is a date."""
     text = re.sub(r"\A\s*sep=.\r?\n", "", text)  # a hint for Excel, not a row
     best: list[Row] = []
     chosen = SEPARATORS[0]
@@ -254,7 +255,8 @@ class Written(Struct, frozen=True):
         return not self.order and self.first != self.second and max(self.first, self.second) <= 12
 
     def hint(self) -> Order:
-        """Returns the order that this date implies for the other dates in its file."""
+        """Returns the order of day and month that this date implies for the other dates in its
+        file, or an empty string. For example, 25/12/2026 implies that the day comes first."""
         if self.order or max(self.first, self.second) <= 12:
             return ""
         return "dmy" if self.first > 12 else "mdy"

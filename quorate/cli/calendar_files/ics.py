@@ -1,5 +1,7 @@
-"""Holidays from iCalendar files. Libraries expand recurring, moved and cancelled events. This
-module decides which local dates each event covers.
+"""Reads holidays from iCalendar (ICS) files.
+
+Libraries expand recurring, moved and cancelled events. This module decides which local dates each
+event covers.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ if TYPE_CHECKING:
 
 INSTALL = "pip install 'quorate[calendars]'"
 YEARS_AHEAD = 3  # for events that repeat without an end, including the current year
-FIRST, LAST = date(1970, 1, 1), date(2200, 1, 1)  # what a calendar of the cluster can hold
+FIRST, LAST = date(1970, 1, 1), date(2200, 1, 1)  # The range that a stored calendar can hold.
 TIMES = ("DTSTART", "DTEND", "DURATION", "RRULE", "EXDATE", "RDATE", "RECURRENCE-ID")
 DAY_END = time(23, 59)  # Some programs write midnight like this.
 PART_OF_A_DAY = timedelta(hours=22)  # shorter than any day, even at a clock change
@@ -179,7 +181,8 @@ def _date_or_time(event: Component, name: str) -> Any:
 def _local(
     timestamp: datetime, own_zone: tzinfo | None, zone: tzinfo | None, label: str
 ) -> datetime:
-    """Returns the local time in the zone that the user, the event or the file names."""
+    """Converts a timestamp to a naive local time, in the time zone that the user, the event or the
+    file names."""
     if timestamp.tzinfo is None:
         return timestamp
     if own_zone is None and timestamp.utcoffset() == timedelta() and _is_utc(timestamp):

@@ -32,7 +32,7 @@ from ..output import complain
 if TYPE_CHECKING:
     from ...clients.client import Client
 
-LOCK_TTL_SECONDS = 30.0  # A standby takes over this long after the active one dies.
+LOCK_TTL_SECONDS = 30.0  # A standby takes over this long after the active autoscaler dies.
 LOCK_RENEWALS = 3  # per TTL
 LEAVE_SECONDS = 5.0
 
@@ -64,8 +64,8 @@ class PoolLocks:
         self._warned: set[str] = set()  # Pools for which a warning was printed.
 
     async def is_ours(self, pool: str) -> bool:
-        """Acquires or renews the pool's lock, and returns whether to manage the pool. Raises
-        Unavailable."""
+        """Acquires or renews the pool's lock, and returns whether this autoscaler should manage the
+        pool. Raises Unavailable if the cluster is unavailable."""
         now_s = asyncio.get_running_loop().time()
         if now_s < self._renewed_s.get(pool, float("-inf")) + self._ttl_s / LOCK_RENEWALS:
             return True
@@ -123,8 +123,8 @@ class Bounds(NamedTuple):
 
 
 class Command:
-    """A command line with placeholders. They are filled in after the line is split into words, so a
-    value can never become more than one argument."""
+    """The user's resize command, a command line with placeholders. The placeholders are filled in
+    after the line is split into words, so a value can never become more than one argument."""
 
     def __init__(self, text: str) -> None:
         try:
@@ -185,8 +185,9 @@ class Size:
         self.is_leaving = False  # Workers were drained, and the command has not yet succeeded.
 
     def next(self, wanted: int, now_s: float) -> int:
-        """Returns the largest size wanted during the cooldown, limited to the bounds and to one
-        step from the last size."""
+        """Records the wanted size, and returns the pool's next size. That is the largest size
+        wanted during the cooldown, limited to the bounds and to one step from the last requested
+        size."""
         bounds, times = self._bounds, self._wanted
         while times and times[-1][1] <= wanted:
             times.pop()
@@ -285,7 +286,8 @@ class Actuator:
         return found
 
     def _size(self, view: PoolView, is_ours: bool) -> int:
-        """Returns the pool's target size. A standby autoscaler also tracks demand."""
+        """Records the pool's demand and returns its target size. A standby autoscaler also calls
+        this, so that it knows the recent demand when it takes over."""
         now_s = asyncio.get_running_loop().time()
         size = self._sizes.get(view.pool)
         if size is None:

@@ -127,8 +127,8 @@ async def run_split(client: Client, args: Namespace) -> Shown:
 
 
 async def _await_split(client: Client, args: Namespace, into: str) -> SplitView | None:
-    """Waits for the end of a split, and prints what it waits for. Returns None if it was
-    cancelled."""
+    """Waits until the split ends, and meanwhile prints what the split is waiting for. Returns the
+    finished split, or None if the split was cancelled."""
     import asyncio
 
     from ...errors import NotFound, QuorateError, Unavailable

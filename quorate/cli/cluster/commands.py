@@ -135,7 +135,8 @@ def _has_learners(view: Mapping[str, Any]) -> bool:
 
 
 def _add_lag(view: dict[str, Any], of_leader: Mapping[str, Any]) -> None:
-    """Adds to a follower's status what only the leader knows about the learners."""
+    """Copies the members' lag and the warnings about learners and standby members from the leader's
+    status into a follower's status. Only the leader has this information."""
     lags = {member["id"]: member.get("lag_seconds") for member in of_leader["members"]}
     for member in view["members"]:
         member["lag_seconds"] = lags.get(member["id"])
@@ -207,8 +208,8 @@ async def run_replace(client: Client, args: Namespace) -> Shown:
 async def _or_by_force(
     args: Namespace, client: Client, member_id: str, removal: Awaitable[object]
 ) -> None:
-    """Awaits the removal. With --force, removes the member even if finished jobs are lost, and
-    reports the loss."""
+    """Awaits the removal of a member. If the removal is refused because finished jobs would be
+    lost, and --force is given, reports the loss and removes the member anyway."""
     try:
         await removal
     except HistoryAtRisk as risk:

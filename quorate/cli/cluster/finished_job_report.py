@@ -1,4 +1,5 @@
-"""`quorate report`: success, durations, worker time and cost of the last day, week or month."""
+"""`quorate report`: shows the success rates, durations, worker time and cost of the jobs of the
+last day, week or month."""
 
 from __future__ import annotations
 

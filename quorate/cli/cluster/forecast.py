@@ -1,4 +1,5 @@
-"""`quorate forecast`: when queues are empty, and whether schedules and workflows end in time."""
+"""`quorate forecast`: predicts when queues will be empty, and whether schedules and workflows will
+finish in time."""
 
 from __future__ import annotations
 

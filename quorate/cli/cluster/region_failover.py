@@ -172,8 +172,8 @@ async def run_lease(client: Client, args: Namespace) -> Shown:
 
 
 def run_lost(args: Namespace) -> int:
-    """Runs `quorate cluster lost`. It needs the cluster only to submit jobs, or if no folder has
-    been fenced yet."""
+    """Runs `quorate cluster lost`. The command contacts the cluster only to resubmit jobs, or to
+    ask for past failovers if none of the data folders has been fenced yet."""
     import subprocess
 
     from ...wire.self_cleaning_temp_folders import OwnFolder

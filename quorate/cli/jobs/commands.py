@@ -266,7 +266,7 @@ async def _act_on_all(
     more = True
     while more:
         body = chosen | ({"undo": result["undo"]} if "undo" in result else {})
-        path = f"/v1/jobs/{verb}"  # Not retried: only the lost response has the count.
+        path = f"/v1/jobs/{verb}"  # Not retried: a retry would not count jobs already changed.
         answer = await client.transport.json(
             "POST", path, body, replayable=False, answer_seconds=60.0
         )
@@ -276,7 +276,8 @@ async def _act_on_all(
         if answer.get("undo"):
             result.setdefault("undo", answer["undo"])
         report_progress(result["count"])
-        # A refused cancellation no longer matches, but a refused dead letter would match again.
+        # A job whose cancellation was refused no longer matches the filter. A dead letter whose
+        # retry was refused would match again.
         more = answer["more"] and (done > 0 or verb == "cancel")
         if answer["more"] and not more:
             complain(

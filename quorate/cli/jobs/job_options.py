@@ -33,7 +33,8 @@ def needs_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
 
 
 def needs_of(args: argparse.Namespace) -> dict[str, Any]:
-    """Returns these flags as arguments for `submit`. None means that a flag was not given."""
+    """Returns the flags of `needs_options` as arguments for `submit`. None means that a flag was
+    not given."""
     return {
         "keys": pairs_of(args.keys, "--keys", "customer=c42"),
         "costs": _costs_of(args.cost),

@@ -43,7 +43,7 @@ def failed_steps_of(args: Namespace) -> dict[str, Any]:
 
 
 def explain_refusals(items: Iterable[Mapping[str, Any]]) -> None:
-    """Says which of the dead letters that a filter chose were not retried, and why."""
+    """Prints the dead letters that matched a filter but were not retried, grouped by reason."""
     by_reason: dict[str, list[str]] = {}
     for each in items:
         if not each["ok"]:
@@ -103,7 +103,8 @@ def retry_from(args: Namespace, step: str) -> int:
 
 
 async def _require_dead(client: Client, job_id: str) -> None:
-    """Raises what the retry itself would raise."""
+    """Raises Conflict unless the job is a dead letter, so that a dry run fails as the real retry
+    would."""
     from ...errors import Conflict, NotFound
 
     try:

@@ -18,8 +18,8 @@ CELLS_MAX = 64
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Adds the command's options. `--nodes` is a count here, so it has its own environment
-    variable."""
+    """Adds the command's options. `--nodes` is a count here and a list of addresses elsewhere, so
+    it has its own environment variable."""
     parser.set_defaults(run=run)
     parser.add_argument("app", nargs="?", help="module:name of a Scheduler for the workers")
     parser.add_argument(

@@ -1,7 +1,7 @@
 """Starts, monitors and stops the child processes of `quorate dev`, and prints its welcome message.
 
-They write to pipes, so that each line can be printed with its process's name. The processes of
-`child_processes.py` write to files instead.
+The children write to pipes, so that each line can be printed with its process's name. The
+processes of `child_processes.py` write to files instead.
 """
 
 from __future__ import annotations
@@ -80,8 +80,8 @@ async def _print_lines(name: str, output: int) -> None:
 
 
 def _child_environment() -> dict[str, str]:
-    """Returns our environment without the variables of `quorate dev`. Children get explicit
-    flags."""
+    """Returns the environment for child processes: this process's environment without the variables
+    of `quorate dev`. The children get their settings as flags instead."""
     mine = {variable(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
     mine.add("QUORATE_DEV_CELLS")
     kept = {name: value for name, value in os.environ.items() if name not in mine}
@@ -160,7 +160,7 @@ class DevCluster:
 
     def _require_keys(self) -> list[str]:
         """Creates an admin key for this process and its children, because cells need API keys.
-        Returns the flags of the nodes."""
+        Returns the flags that give the key to the nodes."""
         file = self._folder.resolve() / "admin.key"
         if not file.exists():
             _write_key(file, f"qrt_0_{secrets.token_hex(32)}")
@@ -170,7 +170,8 @@ class DevCluster:
         return ["--access-key-file", str(file)]
 
     async def _add_cells(self) -> bool:
-        """Adds the further cells to `home`, and gives each of them a tenant."""
+        """Registers all other cells with the first cell, `home`, and places a demo tenant in each
+        of those cells."""
         async with Client(self._home) as client:
             for number in range(2, self._args.cells + 1):
                 cell, tenant = f"c{number}", f"demo{number}"
@@ -270,7 +271,7 @@ class DevCluster:
         if self._stop.is_set() or process not in (*self._nodes.values(), *self._workers.values()):
             return
         if code == 0 and name in self._workers:
-            print(f"{name} was drained and has exited", flush=True)  # drained
+            print(f"{name} was drained and has exited", flush=True)
         elif self._args.reload and name in self._workers:
             print(
                 f"{name} ended with exit code {code}; it restarts after the next code change",
@@ -295,8 +296,8 @@ class DevCluster:
         return any(node.returncode is None for node in self._nodes.values())
 
     async def _lacks_key(self) -> bool:
-        """Returns whether the cluster requires a key that we lack. Trying `quorate access init`
-        must not stop the cluster."""
+        """Returns whether the cluster requires an API key that this process does not have. That
+        happens when the user tries `quorate access init`, and must not stop the cluster."""
         async with Client(self._urls) as client:
             with contextlib.suppress(QuorateError):
                 access = await client.access.status()
@@ -324,7 +325,8 @@ class DevCluster:
         return not self._stop.is_set()
 
     async def _end(self, group: dict[str, Process]) -> None:
-        """Begins the shutdown and stops a group: SIGTERM, then SIGKILL after STOP_SECONDS."""
+        """Begins the shutdown, and stops a group of processes with SIGTERM. Sends SIGKILL after
+        STOP_SECONDS."""
         self._stop.set()
         await self._end_all(group)
 

@@ -262,7 +262,7 @@ def run(args: argparse.Namespace) -> int:
 
 def _prepare(app: Scheduler, flags: WorkerFlags) -> bool:
     """Runs a framework's start-up hook, and returns whether pool processes are forked."""
-    # A worker without an application does not load that layer.
+    # Imported here, so that a worker without an application never loads `quorate.application`.
     from ...application.find_scheduler_in_app import FrameworkScheduler
 
     return isinstance(app, FrameworkScheduler) and app.prepare_worker(flags)
@@ -508,7 +508,8 @@ def _flush() -> None:
 
 
 def _where(error: BaseException) -> str:
-    """Returns the innermost traceback location in the user's code. A syntax error has its own."""
+    """Formats the innermost traceback location in the user's code, as a suffix for an error
+    message. Returns an empty string for a SyntaxError, whose message already has the location."""
     frames = [
         frame
         for frame in traceback.extract_tb(error.__traceback__)
@@ -520,8 +521,8 @@ def _where(error: BaseException) -> str:
 
 
 def load_module(spec: str) -> tuple[ModuleType, str]:
-    """Imports the module of `module:name`, and returns it with the name, by default `app`. Raises
-    UsageError."""
+    """Imports the module of a `module:name` argument. Returns the module and the name, which
+    defaults to `app`. Raises UsageError if the import fails."""
     from ...utils import django_setup
 
     module_name, _, name = spec.partition(":")

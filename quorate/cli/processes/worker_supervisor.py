@@ -1,10 +1,10 @@
 """A supervisor process that runs the worker as its child.
 
-As PID 1 of a container, it reaps the orphans that a worker's commands leave behind. As zombies,
-they would block anything that waits for their process group.
+As PID 1 of a container, the supervisor reaps the orphans that a worker's commands leave behind.
+Otherwise they would remain as zombies, and block anything that waits for their process group.
 
-On request, it also restarts a worker that died unexpectedly: from a crash in a C library,
-`os._exit` or the out-of-memory killer.
+On request, the supervisor also restarts a worker that died unexpectedly: from a crash in a C
+library, `os._exit` or the out-of-memory killer.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def report_planned_exit() -> None:
 
 
 def request_restart() -> None:
-    """Asks the supervisor for a restart and exits. Returns if no supervisor would restart it."""
+    """Asks the supervisor to restart this worker, and exits. If no supervisor would restart the
+    worker, returns without doing anything."""
     if _exit_pipe >= 0:
         os.write(_exit_pipe, RESTART)
         os._exit(0)

@@ -29,7 +29,7 @@ LAST = "the last date (included), or an RFC 3339 time (excluded)"
 
 
 def date_or_time(text: str) -> str:
-    """Parses a bound of a range."""
+    """Parses the start or end of a range, which is either a date or a timestamp."""
     from ...clients.durations import to_date_or_time
 
     try:

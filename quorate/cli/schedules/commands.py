@@ -222,7 +222,7 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
 
 
 def _add_previews(verbs: Commands) -> None:
-    """Adds the subcommands to the parser."""
+    """Adds the subcommands `next`, `preview` and `diff`."""
     following = ask(
         verbs, "next", run_next, "list the next runs, with the reason for any irregular one"
     )

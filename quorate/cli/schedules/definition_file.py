@@ -24,7 +24,8 @@ ANSWERED = frozenset({
 
 
 def read_schedules(path: str) -> list[dict[str, Any]]:
-    """Returns the schedules of a file: one, or several under `schedules`. Raises UsageError."""
+    """Returns the schedules in a file, which holds either one schedule or several under the key
+    `schedules`. Raises UsageError if the file is invalid."""
     content = read_document(path)
     if isinstance(content, dict) and content:
         content = _of_table(path, content)

@@ -214,7 +214,7 @@ def _payload(secrets: Sequence[str], text: str) -> Any:
 
 
 def _parameters(pairs: Sequence[str]) -> dict[str, Any]:
-    """Parses NAME=VALUE pairs. A value that is not JSON is a text."""
+    """Parses NAME=VALUE pairs. Each value is parsed as JSON, or else kept as a string."""
     import msgspec
 
     values: dict[str, Any] = {}

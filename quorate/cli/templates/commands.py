@@ -237,7 +237,7 @@ async def run_delete(client: Client, args: Namespace) -> Shown:
 
 
 def _add_run_and_curl(verbs: Commands) -> None:
-    """Adds the subcommands to the parser."""
+    """Adds the subcommands `run` and `curl`."""
     run = leaf(verbs, "run", run_run, "create a job, schedule or workflow from a template")
     run.add_argument("name")
     run.add_argument(

@@ -251,7 +251,8 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def _why(client: Client, each: TemplateFile) -> str:
-    """Returns the error for an invalid file, preferably from a node, which can suggest a fix."""
+    """Returns the error message for an invalid template file. A node's message is preferred,
+    because a node can suggest a fix."""
     if each.content:
         document = msgspec.json.decode(each.content)
         try:
@@ -266,7 +267,8 @@ async def _why(client: Client, each: TemplateFile) -> str:
 async def compute_plan(
     client: Client, filed: Sequence[TemplateFile], *, prunes: bool = False, is_draft: bool = False
 ) -> list[Step]:
-    """Returns the plan, in file order. One request identifies all unchanged templates."""
+    """Returns the planned change for each template, in file order. A single request compares the
+    digests of all templates, so unchanged templates need no further request."""
     import asyncio  # Too slow to import for `--help`.
 
     sound = {each.name: each for each in filed if not each.why}
@@ -304,8 +306,8 @@ async def compute_plan(
 
 
 def _require_overlap(steps: Sequence[Step], gone: Sequence[str]) -> None:
-    """Raises UsageError if --prune would delete templates although the folder has none of the
-    stored ones, which suggests the wrong folder."""
+    """Raises UsageError if --prune would delete templates and the folder contains none of the
+    stored templates. The user has then probably named the wrong folder."""
     if gone and not any(step.does in ("changed", "same", "refused") for step in steps):
         raise UsageError(
             f"--prune was refused, because none of the {len(gone)} stored templates is in this "
@@ -390,8 +392,8 @@ UNUSUAL = re.compile(r"[^A-Za-z0-9_-]+")
 
 
 class TemplateFile(NamedTuple):
-    """A template read from a file. `why` is set if the template is invalid. If `content` is set as
-    well, a node can give a better error message for it."""
+    """A template read from a file. If the template is invalid, `why` holds the error message. If
+    `content` is set as well, a node can be asked for a better message."""
 
     name: str
     file: Path
