@@ -70,12 +70,13 @@ async def run_task(
         task: The task to run.
         payload: The job's payload.
         context: A `ContextStub` that records the task's logs, progress and steps.
-        steps: Mocked results by step name. These steps do not run. An exception is raised.
+        steps: Mocked results by step name. These steps do not run. If a result is an exception,
+            the step raises it.
         events: The events that the function receives when it waits for them.
         answers: The answers to `ctx.ask`, by question.
 
     Returns:
-        The task's result. An exception of the task propagates.
+        The task's result. If the task raises an exception, that exception propagates.
 
     Raises:
         PayloadInvalid: The payload does not match the task's parameters.
@@ -149,21 +150,27 @@ def _report_unused(script: Script, stub: ContextStub, error: Exception | None = 
 
 @contextmanager
 def submitted(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[SubmittedJobs]:
-    """Submits to a node in memory that has no worker, and yields the list of its jobs. A workflow
-    is listed before the jobs of its first steps.
+    """Records the jobs that the application submits, without running them, and yields their list.
 
-    `results` has what the jobs of a task return, by the task's name. Only those jobs complete."""
+    The jobs go to an in-memory node that has no worker. A workflow is listed before the jobs of its
+    first steps. `results` maps task names to mocked results. The jobs of those tasks complete with
+    that result, and no other job completes.
+    """
     with faked(app, FakeCluster(app, results or {}, runs=False)) as jobs:
         yield jobs
 
 
 @contextmanager
 def eager(app: Scheduler, results: Mapping[str, Any] | None = None) -> Iterator[SubmittedJobs]:
-    """Submits to a node in memory, and runs each job before `submit` returns, with its retries and
-    the jobs that follow from it. Delays and pauses are skipped. Yields the list of jobs, whose
-    `held` and `advance` keep jobs pending and move the node's clock.
+    """Runs each job that the application submits before `submit` returns, and yields the list of
+    jobs.
 
-    `submit_sync` runs the job in its caller's thread, inside the test's database transaction."""
+    The jobs go to an in-memory node. A job's retries and the jobs that follow from it also run at
+    once, because delays and pauses are skipped. On the yielded list, `held` keeps jobs pending and
+    `advance` moves the node's clock.
+
+    `submit_sync` runs the job in its caller's thread, inside the test's database transaction.
+    """
     with faked(app, FakeCluster(app, results or {}, runs=True)) as jobs:
         yield jobs
 

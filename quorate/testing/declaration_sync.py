@@ -20,8 +20,9 @@ logger = logging.getLogger("quorate.testing")
 
 
 async def declare(app: Scheduler, client: Client) -> None:
-    """Stores task options, rules and templates, and logs a refusal as a worker does. Declared
-    schedules are left out, so that they never add jobs to an unrelated test."""
+    """Stores the application's task options, event rules and templates in the cluster. A refused
+    declaration is logged, as on a worker. Declared schedules are left out, so that they never add
+    jobs to an unrelated test."""
     options: list[tuple[str, TaskOptions]] = []
     for name, task in app.tasks.items():
         try:

@@ -40,7 +40,8 @@ SHOWN_CHARS = 200
 
 
 class Outcome(NamedTuple):
-    """How one run of the function ended. `description` describes that as the end of a sentence."""
+    """The result or error of one run of the function. `description` is a phrase for failure
+    messages, such as "returns 3"."""
 
     description: str
     value: Any = None
@@ -80,7 +81,8 @@ class SavedStore(MemoryStore):
 
 
 class Interruptions:
-    """Interrupts one task with one payload. `stub` is the context of the uninterrupted run."""
+    """Checks that one task with one payload survives interruptions. `stub` is the context of the
+    uninterrupted run."""
 
     def __init__(self, task: Task[Any], raw: bytes, stub: ContextStub, script: Script) -> None:
         self._task = task
@@ -91,7 +93,8 @@ class Interruptions:
         self._expected = Outcome("")
 
     async def survive(self, events: Iterable[tuple[str, Any]]) -> Outcome:
-        """Returns the function's outcome. Raises NotDurable if an interruption changes it."""
+        """Runs the function, replays it with interruptions, and returns the outcome of the first
+        run. Raises NotDurable if an interruption changes the outcome."""
         mailbox = self._stub.mailbox
         store = self._stub.recorder.store = SavedStore()
         store.mailbox = mailbox
@@ -127,7 +130,8 @@ class Interruptions:
         return Outcome(f"returns {_truncated(payloads.encode_result(value))}", value)
 
     def _next(self, before: ContextStub, store: MemoryStore) -> ContextStub:
-        """Returns the context of the attempt that follows `before` and finds `store`."""
+        """Returns the context for the attempt after `before`, which resumes from the steps in
+        `store`."""
         stub = ContextStub(
             before.job_id,
             attempt=before.attempt + 1,

@@ -53,8 +53,8 @@ def has_loop() -> bool:
 
 @contextmanager
 def without_loop() -> Iterator[None]:
-    """Hides the running event loop. A worker runs synchronous functions without one, and libraries
-    rely on that."""
+    """Hides the running event loop inside the block. A worker runs synchronous functions without an
+    event loop, and libraries rely on that."""
     loop = asyncio._get_running_loop()
     asyncio._set_running_loop(None)
     try:
@@ -64,7 +64,8 @@ def without_loop() -> Iterator[None]:
 
 
 class Exited(Exception):
-    """Carries the SystemExit of an async function, which would stop the test's event loop."""
+    """Wraps a SystemExit that an async function raised. Unwrapped, the SystemExit would stop the
+    test's event loop."""
 
 
 def ends_test(error: BaseException) -> bool:
@@ -101,8 +102,11 @@ Outcome = Completed | Failed | None  # None: the attempt was stopped
 
 
 class Run:
-    """The attempts of one job, and what its function keeps between them. `events` were sent between
-    the job's submission and its first attempt. `run_call` runs the job of a `ctx.call`."""
+    """Runs the attempts of one job, and keeps the function's state between attempts.
+
+    `events` are the events that were sent between the job's submission and its first attempt.
+    `run_call` runs the job that a `ctx.call` submits.
+    """
 
     def __init__(
         self,
@@ -127,7 +131,8 @@ class Run:
 
     @property
     def is_parked(self) -> bool:
-        """Whether the job's pause must not be skipped, because another attempt would be in vain."""
+        """Whether the job's delay must not be skipped, because another attempt would make no
+        progress. The function is then suspended, or the job was postponed `POSTPONED_MAX` times."""
         return self.is_away or self._postponed >= POSTPONED_MAX
 
     async def attempt(self, payload: bytes) -> Outcome:
@@ -220,7 +225,7 @@ class Run:
         return context
 
     async def _await(self, work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
-        """Cancels an async function when its time is up or its job is cancelled."""
+        """Awaits an async function, and cancels it if the job times out or is cancelled."""
         loop = asyncio.get_running_loop()
         seconds = context.stop_at - time.monotonic() if context.stop_at else None
         async with asyncio.timeout(seconds) as limit:
@@ -260,7 +265,8 @@ class Run:
         return is_woken
 
     def check_mailbox(self) -> None:
-        """Delivers a new message. A function that restarts after each message is not stuck."""
+        """Delivers new messages to the function. Also resets the count of postponements, because a
+        function that restarts after each message is not stuck."""
         self._postponed = 0
         if not self._has_ended and self._store.deliver_messages():
             self.is_away = False
@@ -285,8 +291,8 @@ class Run:
 
 
 async def _finished(work: Coroutine[Any, Any, Any], context: ContextStub) -> Any:
-    """Runs the function, and then returns the messages of cancelled receives to the mailbox, as a
-    worker does."""
+    """Awaits the function. If it returns or raises BeginAgain, messages that went to cancelled
+    receives are put back into the mailbox, as on a worker."""
     try:
         return await work
     except SystemExit as exiting:
@@ -321,7 +327,8 @@ class EagerStore(MemoryStore):
         self.away_seconds = 0.0  # The time from the last suspension until the first wait times out.
 
     def time(self) -> float:
-        """Works without an event loop, because the test moves this clock between attempts."""
+        """Returns the store's monotonic time in seconds. Unlike the base method, this needs no
+        event loop, because the test moves the clock between attempts."""
         return time.monotonic() + self._skipped
 
     @classmethod
@@ -348,7 +355,7 @@ class EagerStore(MemoryStore):
         return answer
 
     def deliver_messages(self) -> bool:
-        """Delivers new messages. Returns whether an open receive got one."""
+        """Delivers new messages. Returns whether a waiting receive got a message."""
         loop = self._loop
         if loop is not None and loop.is_running() and loop is not asyncio.get_running_loop():
             loop.call_soon_threadsafe(self.check_mailbox)

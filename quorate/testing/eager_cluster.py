@@ -88,8 +88,9 @@ _DEFERRED: ContextVar[bool] = ContextVar("quorate_eager_deferred", default=False
 
 
 class SubmittedJob(msgspec.Struct, kw_only=True):
-    """A job or a workflow. `options` are those of its request, named as in the HTTP API
-    (`delay_seconds`). The other fields follow the job as it changes."""
+    """A job or workflow that was submitted during a test. `options` holds the options of its
+    request under their names in the HTTP API, such as `delay_seconds`. The other fields are updated
+    as the job changes."""
 
     id: str
     name: str
@@ -102,7 +103,7 @@ class SubmittedJob(msgspec.Struct, kw_only=True):
     error_message: str | None = None
 
     def view(self) -> dict[str, Any]:
-        """Returns these fields under the names that the API uses."""
+        """Returns the job as a dict, with the field names that the API uses."""
         fields = {name: getattr(self, name) for name in self.__struct_fields__}
         key = self.options.get("unique_key")
         queue = self.options.get("queue", "default")
@@ -110,7 +111,8 @@ class SubmittedJob(msgspec.Struct, kw_only=True):
 
 
 class SubmittedJobs(list[SubmittedJob]):
-    """The jobs and workflows of a test, oldest first, and the controls of its worker and clock."""
+    """The list of a test's jobs and workflows, oldest first. Its methods control the in-memory
+    cluster's worker and clock."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -158,7 +160,8 @@ class InlineLoop:
 
 
 class DirectSubmitter:
-    """Sends each job from its caller's asyncio task, instead of gathering jobs in another one."""
+    """Sends each job directly from its caller's asyncio task. The real submitter batches jobs in a
+    background task."""
 
     def __init__(self, client: Client) -> None:
         self._transport = client.transport
@@ -193,7 +196,7 @@ class FakeCluster:
         self._runs_tasks = runs
         # Large values go to the node itself, so that a test never writes to the real store.
         self._has_store = bool(app.client.large_outputs.address)
-        self._lock = threading.RLock()  # guards the node and what follows; not held while jobs run
+        self._lock = threading.RLock()  # Guards the node and the fields below. Jobs run without it.
         self._started: MemoryNode | None = None
         self._is_closed = False
         self._offered: tuple[str, ...] = ()
@@ -202,7 +205,7 @@ class FakeCluster:
         self._next_id = 1  # Invariant: all jobs and workflows with lower ids are in `_known`.
         self._pending: dict[int, None] = {}  # unfinished jobs
         self._workflows: dict[int, None] = {}
-        self._runs: dict[int, Run] = {}  # of jobs that have started and may run again
+        self._runs: dict[int, Run] = {}  # By id, for started jobs that may run again.
         self._active: dict[Run, int] = {}  # attempts in progress, with the next id at their start
         self._taken: set[int] = set()  # jobs that a caller has taken and not yet reported
         self._backlog: list[Assignment] = []  # assigned while an inner call looked for newer jobs
@@ -255,8 +258,8 @@ class FakeCluster:
     # -- the client ------------------------------------------------------------------------------
 
     def _submit_request(self, request: JobRequest) -> Coroutine[Any, Any, Handle[Any]]:
-        """Submits a job. A caller without an event loop runs the job here, outside of any loop,
-        because the database transaction of its test is bound to its thread and context."""
+        """Submits a job. If the caller has no event loop, the job runs here, outside any loop,
+        because the test's database transaction is bound to the caller's thread and context."""
         _note_submissions([request])
         submitting = Client.submit_request(self.client, request)
         if has_loop():
@@ -287,7 +290,8 @@ class FakeCluster:
         head: Mapping[str, str],
         timeout: object,
     ) -> Response:
-        """Replaces one HTTP exchange of the client's transport."""
+        """Sends one request to the in-memory node, in place of the transport's HTTP exchange. After
+        a write, runs the jobs that can run, unless the caller defers them."""
         parts = [unquote(part) for part in path.split("/")[2:]]
         _require_supported(method, path, parts, body or b"")
         await self._declare()
@@ -352,7 +356,8 @@ class FakeCluster:
             return response._replace(headers=headers)
 
     async def _declare(self) -> None:
-        """Tells the node what a worker would tell it, also of tasks that are defined later."""
+        """Registers the application's tasks and declarations with the node, as a starting worker
+        does. Registers them again whenever the application has defined more."""
         app = self._app
         if self._runs_tasks and isinstance(app, FrameworkScheduler):
             app.load_tasks()
@@ -370,8 +375,8 @@ class FakeCluster:
     # -- requests that need more than the node ---------------------------------------------------
 
     async def _wait(self, resource: str, wanted: str, send: Callable[[], Response]) -> Response:
-        """Answers a request that waits for the end of a job or workflow. Raises QuorateError if
-        nothing in the test can bring that end about."""
+        """Answers a request that waits for a job or workflow to finish, by running jobs until it
+        has finished. Raises QuorateError if nothing in the test can make it finish."""
         found = self._known.get(int(wanted)) if wanted.isdecimal() else None
         if found is None:
             return send()
@@ -399,8 +404,8 @@ class FakeCluster:
         return response
 
     async def _wait_for_function(self, job_id: str, send: Callable[[], Response]) -> Response:
-        """Answers a request that waits for a reply or a state. Raises QuorateError if nothing in
-        the test can bring it about."""
+        """Answers a request that waits for a durable function's reply or published state. Raises
+        QuorateError if nothing in the test can make the function reply or publish."""
 
         def has_come(response: Response) -> bool:
             view = response.json()
@@ -428,7 +433,7 @@ class FakeCluster:
         return f"its job {self._obstacle(job)}" if job else step.get("reason") or "for its items"
 
     def _obstacle(self, job: SubmittedJob) -> str:
-        """Returns why a job does not end, as the rest of a sentence about it."""
+        """Returns why a job cannot finish, as a phrase that follows the job's name in a message."""
         run = self._runs.get(int(job.id))
         if run is not None and run.is_away:
             return (
@@ -458,9 +463,9 @@ class FakeCluster:
     async def _take_lock(
         self, name: str, body: bytes, send: Callable[[bytes], Response]
     ) -> Response:
-        """Handles a request to acquire a lock. A blocking `with app.lock()` has no thread here that
-        could renew the lock, so a lock lasts as long as a node allows. Waiting for a lock is done
-        by polling."""
+        """Handles a request to acquire or renew a lock, and polls while the lock is taken. The TTL
+        is raised to the maximum, because a blocking `with app.lock()` has no thread here that could
+        renew the lock."""
         asked = msgspec.json.decode(body)
         wait_seconds = asked.pop("wait_seconds", 0)
         if 0 < asked.get("ttl_seconds", 1) <= TTL_SECONDS_MAX:
@@ -498,9 +503,11 @@ class FakeCluster:
     def _allow_for_skipped_delay(
         self, job_id: int, method: str, rest: list[str], response: Response
     ) -> Response:
-        """Adjusts a refusal for a job whose delay was skipped. On a real node a delayed job would
-        still be pending. Cancelling it therefore succeeds, with a warning, and other refusals say
-        why the job has ended."""
+        """Adjusts the response about a job that has already finished because its delay was skipped.
+
+        On a real node that job would still be pending. A cancellation therefore succeeds, with a
+        warning, and a refused change explains why the job has already run.
+        """
         if job_id not in self._ran_early or self._known[job_id].status not in FINISHED:
             return response
         if response.status == 409 and rest == ["cancel"] and job_id not in self._cancelled_late:
@@ -523,7 +530,9 @@ class FakeCluster:
     def _refresh(
         self, changed: Iterable[int] = (), requests: Mapping[int, dict[str, Any]] = {}
     ) -> None:
-        """Brings the list up to date with these jobs, and with those that are new or have ended."""
+        """Updates the test's list of jobs from the node. This covers the jobs in `changed`, new
+        jobs and jobs that have ended. Also stops the attempts that the node has told the worker to
+        stop."""
         node = self._node
         new = range(self._next_id, node.state.next_job_id)
         self._next_id = new.stop
@@ -585,7 +594,8 @@ class FakeCluster:
     # -- the worker ------------------------------------------------------------------------------
 
     def work_here(self, *, skips: bool = True) -> None:
-        """Runs the jobs that can run, for a caller that does not await."""
+        """Runs all jobs that can run, and blocks until they are done. If `skips` is true, delays
+        are skipped."""
         if self._started is None or self.jobs.holds:
             return
         work = self._work(skips=skips)
@@ -595,7 +605,8 @@ class FakeCluster:
             _finish(work)
 
     def advance(self, duration_ms: int) -> None:
-        """Moves the clock from timer to timer, so that things happen in their order."""
+        """Advances the clock one timer at a time, and runs the due jobs after each timer, so that
+        everything happens in chronological order."""
         if self._started is None:
             return
         node = self._node
@@ -615,10 +626,13 @@ class FakeCluster:
             await self._attempt(job)
 
     def _first_id(self) -> int:
-        """Returns the lowest job id that may run now. Inside a job, only jobs that are newer than
-        its attempt run, unless the job waits for another one. Otherwise a batch of jobs that each
-        submit a job would run inside each other, and overflow the stack. For the same reason, the
-        innermost job of a long chain runs no job at all: its successor runs when it has ended."""
+        """Returns the lowest job id that may run now.
+
+        Inside a job, only jobs that were submitted after its attempt began may run, unless the job
+        is waiting for another job. Otherwise a batch of jobs that each submit a job would run
+        nested inside each other, and overflow the stack. For the same reason, no job starts at a
+        depth of `NESTED_MAX`: the next job of a long chain runs after the innermost job has ended.
+        """
         if len(_INSIDE.get()) >= NESTED_MAX:
             return sys.maxsize
         return max((self._active.get(run, 0) for run in _INSIDE.get()), default=0)
@@ -631,8 +645,8 @@ class FakeCluster:
             return job
 
     def _next(self, first_id: int, skips: bool) -> Assignment | None:
-        """Returns the next job with this id or a higher one. If none is ready, a delay is
-        skipped."""
+        """Returns the next job to run whose id is at least `first_id`, or None. If no job is ready
+        and `skips` is true, skips a delay to make a job ready."""
         node, tried = self._node, set[int]()
         for job in self._backlog:
             if job.job_id >= first_id:
@@ -697,7 +711,8 @@ class FakeCluster:
             del self._active[run]
 
     async def _with_secrets(self, job: Assignment) -> bytes:
-        """Raises SecretMissing if the test has not set a `Secret` that the payload refers to."""
+        """Returns the job's payload with its secrets filled in. Raises SecretMissing if the payload
+        refers to a `Secret` that the test has not set."""
         payload = split_origin(job.payload)[0]
         if not named_in(payload):
             return payload
@@ -748,7 +763,8 @@ class FakeCluster:
         return msgspec.structs.replace(request, **merged) if merged else request
 
     def _undo_calls(self, run: Run) -> None:
-        """Submits the undo of each call of a job that has failed or was cancelled, latest first."""
+        """Submits the compensation (`undo`) for each completed `ctx.call` of a failed or cancelled
+        job, latest first."""
         undos, run.undos = run.undos, []
         for request, job_id in reversed(undos):
             view = self._get("jobs", job_id).json()
@@ -808,15 +824,16 @@ def _requests_by_id(
 
 
 def _note_submissions(requests: Iterable[JobRequest]) -> None:
-    """Records jobs without a key, which a replay would submit again, for
-    `survives_interruptions`."""
+    """Records the submissions that have no unique key, because a replay would submit those jobs
+    again. `survives_interruptions` reports them."""
     for request in requests:
         if request.unique_key is None:
             note_submission(request.name)
 
 
 def _finish(work: Coroutine[Any, Any, None]) -> None:
-    """Runs the worker without an event loop. It then starts a loop for each async task."""
+    """Runs a coroutine of the in-memory worker to completion without an event loop. The worker then
+    starts a separate loop for each async task."""
     with suppress(StopIteration):
         work.send(None)
         raise AssertionError(

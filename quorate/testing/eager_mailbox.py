@@ -1,7 +1,8 @@
-"""The mailbox of a job under `eager`. It lives on the node in memory, where clients reach it, while
-the waits of the function live in its `EagerStore`.
+"""The mailbox of a job under `eager`.
 
-This changes the node's state directly, which is safe because there is no log and no replica.
+The mailbox is stored in the in-memory node, where clients can reach it. The function's waits are
+stored in its `EagerStore`. This module changes the node's state directly, which is safe because
+there is no log and no replica.
 """
 
 from __future__ import annotations

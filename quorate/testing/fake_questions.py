@@ -29,8 +29,8 @@ def views(runs: Iterable[Run]) -> Iterator[QuestionView]:
 def respond(
     runs: Sequence[Run], rest: list[str], body: bytes, ask_node: Callable[[], Response]
 ) -> Response:
-    """Answers a request to /v1/questions; `rest` is the rest of its path. The node knows only the
-    questions of workflows."""
+    """Answers a request to /v1/questions; `rest` is the rest of its path. The questions of durable
+    functions come from `runs`. The node knows only the questions of workflows."""
     asked = {view.id: view for view in views(runs)}
     if not rest:
         response = ask_node()

@@ -18,7 +18,7 @@ MOVES = ("reply", "reject", "give_back", "publish", "close_mailbox")
 
 
 class Taken(NamedTuple):
-    """A message for a receive."""
+    """A mailbox message, in the form in which a durable function receives it."""
 
     id: str
     topic: str
@@ -29,7 +29,8 @@ class Mailbox(Protocol):
     """The mailbox interface that a `MemoryStore` uses."""
 
     def take(self, topics: Collection[str]) -> Taken | None:
-        """Marks the oldest unread message of these topics as received."""
+        """Marks the oldest unread message of these topics as received, and returns it. Returns None
+        if there is no such message."""
 
     def apply(self, step_move: StepMove) -> MoveAnswer:
         """Applies an operation whose kind is one of `MOVES`."""

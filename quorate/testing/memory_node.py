@@ -59,7 +59,7 @@ SKIPPED_SECONDS_MAX = 600.0  # per call; no request takes that long
 
 
 class SkippingClock:
-    """The test's time, plus the time that was skipped."""
+    """A clock that shows the test's time plus the time that was skipped."""
 
     def __init__(self, loop: MemoryLoop) -> None:
         self._loop = loop
@@ -67,8 +67,8 @@ class SkippingClock:
         self.read()
 
     def read(self) -> None:
-        """Reads the time. Call this in the test's thread, where a library may have frozen the
-        time."""
+        """Samples the current time for `now_ms`. Call this in the test's thread, where a library
+        may have frozen the time."""
         self._read_ms = round(time.time() * 1000)
 
     def now_ms(self) -> int:
@@ -81,7 +81,8 @@ class SkippingClock:
 
 
 class Connection(asyncio.Transport):
-    """The server's side of one HTTP/1.0 exchange. The answer ends when the server closes it."""
+    """The server's side of one in-memory HTTP/1.0 exchange. The response is complete when the
+    server closes the connection."""
 
     def __init__(self) -> None:
         super().__init__({"peername": (HOST, 0), "sockname": (HOST, 0)})
@@ -127,8 +128,8 @@ class Inbox:
     send_stop = send_cancel
 
     def _ignore(self, *message: object) -> None:
-        """Does nothing. These workers have no connection, and their durable functions wait in
-        memory."""
+        """Ignores a message. The in-memory workers have no connection, and their durable functions
+        wait in memory."""
 
     send_woken = send_drain = note_activity = close_moved = _ignore
 
@@ -275,7 +276,7 @@ class MemoryNode(SingleNode):
         self.registry.grant(worker_id, -1)
 
     def _holder(self, job: Assignment) -> int:
-        """Returns the worker that has this attempt, also after its job was cancelled."""
+        """Returns the id of the worker that holds this attempt, even if the job was cancelled."""
         return next((each for each in self._workers if job.job_id in self.registry.held(each)), 0)
 
     async def complete(self, job: Assignment, output: bytes, log: str | None) -> None:
@@ -289,7 +290,7 @@ class MemoryNode(SingleNode):
         )
 
     async def fail(self, job: Assignment, *error: Any) -> None:
-        """Fails the attempt. `error` has the fields of `AttemptError` that follow the attempt."""
+        """Fails the attempt. `error` holds the fields of `AttemptError` from `error_type` on."""
         await self.registry.fail(self._holder(job), [AttemptError(job.job_id, job.attempt, *error)])
 
     async def release(self, job: Assignment) -> None:
@@ -314,12 +315,13 @@ class MemoryNode(SingleNode):
         await self._tick()
 
     def next_timer_ms(self) -> int | None:
-        """Returns when a timer of the state is due, or a rate limit lets the next job start."""
+        """Returns the earliest time at which a replicated timer is due or a rate limit lets a job
+        start, or None."""
         due_times = (self.state.timers.wheel.next_due_ms(), self.ready_queues.opens_ms)
         return min(filter(None, due_times), default=None)
 
     def delayed(self, job_ids: Iterable[int]) -> list[int]:
-        """Returns the jobs among these whose delay or retry backoff ends first."""
+        """Returns the ids in `job_ids` of the jobs whose delay or retry backoff ends first."""
         due: dict[int, list[int]] = {}
         for job_id in job_ids:
             job = self.state.tables.jobs.get(job_id)
@@ -338,8 +340,11 @@ class MemoryNode(SingleNode):
         await self._tick()
 
     async def skip_sleep(self, workflow_ids: Iterable[int]) -> bool:
-        """Lets time pass for the first of these workflows that has a step which only sleeps, up to
-        the workflow's next timer. Returns whether there was such a workflow."""
+        """Skips a sleep in the first of these workflows that has a sleeping step.
+
+        All timers of that workflow are moved earlier by the same amount, so that its next timer is
+        due now. Returns whether any time was skipped.
+        """
         state = self.state
         for flow in filter(None, map(state.tables.workflows.by_id.get, workflow_ids)):
             timed = {n: s for n, s in enumerate(flow.steps) if s.due_ms and s.state == RUNNING}
@@ -373,7 +378,8 @@ class MemoryLoop(asyncio.BaseEventLoop):
         self._call: asyncio.Task[Any] | None = None
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs `work`, and then everything that it has caused."""
+        """Runs `work`, keeps the loop running until no callback is ready, and returns the
+        result."""
         self._give_up_at = self._now + SKIPPED_SECONDS_MAX
         call = self.create_task(work)
         self._call = call

@@ -101,7 +101,8 @@ class MemoryStore(Store):
         self._notify()
 
     def check_mailbox(self) -> bool:
-        """Gives unread messages to the open receives. Returns whether one of them got any."""
+        """Gives unread messages to the waiting receives. Returns whether any receive got a
+        message."""
         taken = [self._take_event(wait) for wait in [*self.waiting] if wait.kind == "message"]
         self._notify()
         return any(taken)
@@ -209,8 +210,8 @@ class MemoryStore(Store):
         return MoveAnswer()
 
     def take_unclaimed(self) -> list[StepView]:
-        """Returns the events that only cancelled waits have got, as the first records of the next
-        round."""
+        """Removes and returns the events that were delivered only to cancelled waits. They become
+        the first records of the function after it restarts with `BeginAgain`."""
         numbers, self._unclaimed = sorted(self._unclaimed), set()
         return [
             replace(self.ended[old - 1], name=[UNCLAIMED_EVENT, new], number=new, began=0)

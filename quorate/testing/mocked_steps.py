@@ -40,8 +40,8 @@ class Asked(NamedTuple):
 
 
 class Script:
-    """The mocks of one test. `steps` maps step names, including the prefixes of `ctx.part`, to
-    results. A result that is an exception is raised."""
+    """The mocked step results and answers of one test. `steps` maps step names, including the
+    prefixes of `ctx.part`, to results. If a result is an exception, the step raises it."""
 
     def __init__(self, steps: Mapping[Name, Any], answers: Mapping[Name, Any]) -> None:
         self._given = {names.key_of(name): value for name, value in steps.items()}

@@ -25,7 +25,8 @@ END_SECONDS = 5.0  # How long to wait for the asyncio tasks of a suspended funct
 
 
 async def run_attempt(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
-    """Returns the task's result. Raises HasLeft if the durable function was suspended."""
+    """Runs one attempt of the task, and returns its result. Raises HasLeft if the durable function
+    was suspended."""
     stub.recorder.event_loop = asyncio.get_running_loop()
     stub.recorder.non_retryable = task.non_retryable
     return await run_in_own_task(_run(task, raw, stub), stub)
@@ -49,7 +50,8 @@ async def run_in_own_task(work: Coroutine[Any, Any, Any], stub: ContextStub) -> 
 
 
 async def _awaited(work: Coroutine[Any, Any, Any]) -> Any:
-    """Makes the task's outermost coroutine ours, as `durable.idle_detection.tasks_of` expects."""
+    """Awaits `work`, so that the asyncio task's outermost coroutine belongs to Quorate. Otherwise
+    `durable.idle_detection.tasks_of` could mistake the task for a library's task."""
     return await work
 
 

@@ -1,4 +1,4 @@
-"""The base of the real nodes that run alone, without Raft, ports or periodic tasks."""
+"""The base class for real nodes that run alone, without Raft, network ports or periodic tasks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from cluster.raft_state import RaftState
 
 
 class SoleConsensus:
-    """A cluster of one member that keeps no log."""
+    """A stand-in for Raft in a cluster of one member. It applies each proposed entry in the next
+    iteration of the event loop, and keeps no log."""
 
     cluster_id = "0" * 32
     role, term, is_leader_ready = Role.LEADER, 1, True

@@ -94,7 +94,11 @@ class RecordingPort:
         self._end(context, tasks)
 
     def stay(self, context: Context, tasks: Iterable[Task], seconds: float) -> None:
-        """Handles a wait of `seconds` during which an asyncio timer prevents suspension."""
+        """Handles a wait of `seconds` during which an asyncio timer prevents suspension.
+
+        If the wait ends before the timer and within `stays_seconds_max`, it is skipped. Otherwise
+        the attempt ends with NotDurable, unless the timer is short enough to wait for in real time.
+        """
         assert self.store is not None
         timer = first_timer(tasks)
         if seconds <= min(timer.seconds, self.stays_seconds_max):
@@ -133,10 +137,11 @@ def _logical_time(nominal_at: datetime, start: datetime | None) -> LogicalTime:
 
 
 class ContextStub(Context):
-    """A `Context` for tests, which records what the task reports, as in `reports` and `lines`.
+    """A `Context` for tests, which records the task's output in properties such as `reports`
+    (progress) and `lines` (log).
 
     To simulate a retry, pass the context of the previous attempt as `after`. The new attempt then
-    finds its checkpoint and steps, and its log is kept.
+    finds the previous attempt's checkpoint and steps, and the previous log is kept.
 
     To simulate a scheduled run, pass `nominal_at` in UTC or in a `ZoneInfo` zone. The data interval
     begins at `interval_start`, by default a day earlier.
@@ -218,7 +223,8 @@ class ContextStub(Context):
 
     @property
     def mailbox(self) -> MemoryMailbox:
-        """Put messages here before the task runs. Afterwards it has the replies and the state."""
+        """The job's mailbox. Send messages to it before the task runs. Afterwards it holds the
+        function's replies and published state."""
         return cast("MemoryMailbox", self.store.mailbox)
 
     def unused_events(self) -> str:

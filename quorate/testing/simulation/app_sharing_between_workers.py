@@ -41,8 +41,8 @@ def isolate_clients(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
         return owned[process]
 
     def take_own(self: PerLoop[Any]) -> list[tuple[asyncio.AbstractEventLoop, Any]]:
-        """Takes only this process's state. Closing another process's connections could wait
-        forever, because that process may die."""
+        """Replaces `PerLoop.take_all`, and removes and returns only the current process's state.
+        Closing another process's connections could wait forever, because that process may die."""
         if (process := process_here()) is None:
             return take_all(self)
         owned = _by_process(self)
@@ -53,15 +53,16 @@ def isolate_clients(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _by_process(things: PerLoop[Any]) -> dict[Process, Any]:
-    """Returns the state by process. It is stored in the client, because a global table would keep
-    unclosed clients alive."""
+    """Returns the table that maps each simulated process to its copy of the state. The table is
+    stored in the client, because a global table would keep unclosed clients alive."""
     owned: dict[Process, Any] = vars(things).setdefault("_by_process", {})
     return owned
 
 
 def known_sessions(stack: ExitStack) -> None:
-    """Tracks the sessions of killed processes, which aiohttp would report as unclosed. They stay
-    open until `stack` closes, because other processes may share them."""
+    """Patches aiohttp to track the sessions of killed processes, which it would otherwise report as
+    unclosed. The sessions stay open until `stack` closes, because other processes may share
+    them."""
     begin = aiohttp.ClientSession.__init__
     orphans: list[aiohttp.ClientSession] = []
     stack.callback(_abandon, orphans)
@@ -83,8 +84,8 @@ def known_sessions(stack: ExitStack) -> None:
 
 
 def _known_connections(stack: ExitStack) -> None:
-    """Closes the connections of a killed process, which aiohttp would otherwise report as unclosed
-    during garbage collection."""
+    """Patches aiohttp so that killing a process closes its connections. Otherwise aiohttp would
+    report them as unclosed during garbage collection."""
     begin = Connection.__init__
 
     def init(self: Connection, *args: Any, **options: Any) -> None:

@@ -60,7 +60,8 @@ class Quorum:
 
 
 class Cluster(Generic[S]):
-    """Real nodes on one simulated loop, clock and network. `S` is the type of their storage.
+    """A cluster of real nodes that share one simulated loop, clock and network. `S` is the type of
+    their storage.
 
     A workload adds nodes, and boots and crashes them. It partitions them through `loop.network`.
     """
@@ -90,7 +91,8 @@ class Cluster(Generic[S]):
         joins: Sequence[SimulatedNode[S]] = (),
         **settings: Any,
     ) -> list[SimulatedNode[S]]:
-        """Adds nodes that form a Raft group, or join that of `joins`. They are not started."""
+        """Adds nodes without starting them. The new nodes form their own Raft group, or join the
+        group of the nodes in `joins`."""
         hosts = [f"127.0.1.{len(self.members) + number}" for number in range(1, count + 1)]
         for number, host in enumerate(hosts, 1):
             others = tuple(f"{each}:7001" for each in hosts if each != host)
@@ -115,7 +117,8 @@ class Cluster(Generic[S]):
         return found
 
     def outside(self, call: Callable[..., object], *arguments: Any) -> None:
-        """Runs a call outside all processes, so that what it starts outlives the caller."""
+        """Runs `call` outside all simulated processes, so that the tasks and timers that it starts
+        survive if the calling process is killed."""
         self._outside.copy().run(call, *arguments)
 
     def soon(self, call: Callable[..., object], *arguments: Any) -> None:
@@ -144,8 +147,8 @@ class Cluster(Generic[S]):
 
 
 class AppCluster(Cluster[LazyStorage]):
-    """The workload of `simulated`. It runs an application's workers, replaces killed processes and
-    skips idle time."""
+    """The cluster behind `simulated`. It runs an application's workers, replaces killed processes
+    and skips idle time."""
 
     def __init__(
         self,

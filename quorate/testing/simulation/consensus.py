@@ -32,8 +32,8 @@ Snapshot = tuple[int, list[bytes]]
 
 
 class SimConsensus:
-    """One incarnation of one member; a restart creates a new one. All its callbacks run in
-    `context`, so that a crash can find its tasks."""
+    """A simulated Raft member, which replaces `Consensus`. Each restart of the node creates a new
+    instance. All its callbacks run in `context`, so that a crash can find its tasks."""
 
     cluster_id = "00000000000000000000000000000000"
     folder_id = "0000000000000000"
@@ -69,7 +69,7 @@ class SimConsensus:
     # -- lifecycle -------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Recover from the snapshot, if there is one, and join."""
+        """Restores the snapshot, if there is one, and joins the cluster."""
         if self.snapshot is not None:
             index, chunks = self.snapshot
             self._machine.restore(iter(chunks))

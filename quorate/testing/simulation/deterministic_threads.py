@@ -1,6 +1,9 @@
-"""Runs synchronous functions deterministically. Each has a thread, and the event loop stands still
-until that thread ends or waits. The functions may therefore block, call their context and submit
-jobs without changing the order of events."""
+"""Runs synchronous functions deterministically.
+
+Each function runs in a thread, and the event loop is paused until that thread ends or waits. The
+functions may therefore block, call their context and submit jobs without changing the order of
+events.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,8 @@ POLL_S = 1.0  # The real time between two checks of a thread that has not yielde
 
 
 class TurnLock:
-    """The lock on which a thread waits for its turn. `Condition` wakes it through `release`."""
+    """The lock on which a thread waits for its turn to run, also called its baton.
+    `threading.Condition` wakes the thread through `release`."""
 
     __slots__ = ("_lock", "_thread_scheduler", "is_given")
 
@@ -98,8 +102,9 @@ class ThreadScheduler:
             self._back.release()
 
     def rest(self, baton: TurnLock) -> None:
-        """Yields the calling thread's turn until `baton` wakes it. Raises ThreadStopped when the
-        simulation ends or the thread's worker is killed, so that the thread releases its locks."""
+        """Pauses the calling thread and lets the event loop run, until `baton` wakes the thread.
+        Raises ThreadStopped when the simulation ends or the thread's worker is killed, so that the
+        thread releases its locks."""
         process = PROCESS.get()
         self._check(process)
         self._resting[baton] = None
@@ -125,7 +130,7 @@ class ThreadScheduler:
         return not self.is_over
 
     def new_thread(self) -> TurnLock:
-        """Returns the baton for a new thread's first turn."""
+        """Returns the lock on which a new thread waits for its first turn."""
         baton = TurnLock(self)
         self._resting[baton] = None
         return baton
@@ -144,7 +149,8 @@ class ThreadScheduler:
 
 
 class SteppedThreads(JobThreads):
-    """The threads of one simulated worker, or of `asyncio.to_thread`."""
+    """A thread pool whose threads take turns with the event loop. It serves one simulated worker,
+    or `asyncio.to_thread`."""
 
     def __init__(self, turns: ThreadScheduler) -> None:
         super().__init__()

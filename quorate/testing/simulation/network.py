@@ -50,12 +50,13 @@ class Network:
         self._unanswered: dict[Line, float] = {}
         # Each partition cuts the processes with these names off from all others.
         self.partitions: list[set[str]] = []
-        # Draws the delay of data, which is then also retransmitted until a partition has ended.
-        # Without it, connections set no timers, so they never keep idle time from being skipped.
+        # If set, returns the delay of each delivery, and blocked data is retransmitted until the
+        # partition ends. If None, connections set no timers, so they never prevent skipping time.
         self.latency_s: Callable[[], float] | None = None
 
     def is_cut(self, one: Process | None, other: Process | None) -> bool:
-        """Returns whether a partition separates two processes. The test itself reaches all."""
+        """Returns whether a partition separates two processes. None stands for the test itself,
+        which can reach every process."""
         if not self.partitions or one is None or other is None:
             return False
         return any((one.name in side) != (other.name in side) for side in self.partitions)
@@ -117,8 +118,9 @@ class Network:
         self._unanswered.setdefault(caller, self._loop.clock.awake_s + UNANSWERED_S)
 
     def is_calm(self) -> bool:
-        """Returns False while a blocked request waits for its timeout. Skipping time would not
-        advance that timeout."""
+        """Returns whether the network allows time to be skipped. It does not while a request that a
+        partition has blocked waits for its timeout, because skipped time does not count towards
+        that timeout."""
         if not self._unanswered:
             return True
         self._unanswered = {
@@ -131,7 +133,8 @@ class Network:
 
 
 class Listener:
-    """The part of `asyncio.Server` that simulated servers use."""
+    """A simulated server's listener. It implements the part of `asyncio.Server` that servers
+    use."""
 
     def __init__(self, network: Network, address: Address, factory: Any) -> None:
         self._network = network
@@ -159,7 +162,7 @@ class Listener:
 
 
 class Socket:
-    """The part of a socket that users of a transport call."""
+    """A fake socket, with only the methods that the users of a transport call."""
 
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, 6
 

@@ -67,9 +67,9 @@ class MemoryHistory(History):
 
 
 class Storage(ABC):
-    """The Raft log and the job history of one simulated node, which outlive its processes.
+    """The Raft log and the job history of one simulated node, which survive the node's crashes.
 
-    The storage decides how much of replication is real. Everything above it is the same in all
+    Each subclass decides how much of replication is real. The rest of the node is the same in all
     simulations.
     """
 
@@ -93,7 +93,8 @@ class Storage(ABC):
 
     @abstractmethod
     def crash(self) -> None:
-        """Keeps what is durable at this instant. The node's code may run on until it awaits."""
+        """Simulates a crash of the storage: only the data that is durable at this instant survives.
+        The node's code may keep running until its next `await`."""
 
     def close(self) -> None:  # noqa: B027
         """Frees the resources of a process that has ended."""
@@ -103,8 +104,8 @@ class Storage(ABC):
 
 
 class LedgerStorage(Storage):
-    """A member of a simulated log. Its node does not start the background tasks that ask other
-    members for their clocks and their history."""
+    """The storage of a node that replicates through a simulated log, a `Ledger`. The node does not
+    start the background tasks that ask other members for their clocks and their history."""
 
     consensus: SimConsensus
 
@@ -145,8 +146,9 @@ class LedgerStorage(Storage):
 
 
 class LazyStorage(LedgerStorage):
-    """The cheapest storage. A follower applies entries only on demand, a crash loses nothing that
-    the node has applied, and all members share the one history in `histories`."""
+    """The storage that is cheapest to simulate. A follower applies entries only on demand, a crash
+    loses nothing that the node has applied, and all members share the single history in
+    `histories`."""
 
     def __init__(self, ledger: Ledger, histories: list[MemoryHistory]) -> None:
         super().__init__(ledger)
@@ -208,10 +210,10 @@ class SimulatedNode(Node, Generic[S]):
         self.cluster.on_built(self)
 
     def crash(self, *, deferred: bool = False) -> None:
-        """Crashes the node like kill -9, unless it is down.
+        """Crashes the node like kill -9, unless it is already down.
 
-        Pass `deferred` in the middle of the node's own code. That code then runs on until it
-        awaits, but whatever it sends or writes is discarded.
+        Set `deferred` when you call this from inside the node's own code. That code then keeps
+        running until its next `await`, but whatever it sends or writes is discarded.
         """
         if not self.alive:
             return
@@ -262,8 +264,9 @@ class SimulatedNode(Node, Generic[S]):
 
 
 def _lived(wait: Callable[..., Awaitable[bool]]) -> Callable[..., Coroutine[Any, Any, bool]]:
-    """Makes a lock request wait on the test's clock. Its place in the replicated wait queue expires
-    during skipped time, so the request must time out then too."""
+    """Wraps the wait of a lock request, so that its timeout also counts skipped time. The request's
+    place in the replicated wait queue expires during skipped time, so the request must time out
+    then too."""
 
     async def wait_on(*arguments: Any) -> bool:
         token = SEES_SKIPPED_TIME.set(True)

@@ -1,4 +1,4 @@
-"""A node's clocks in the simulation: the wall clock can be wrong, the monotonic one cannot."""
+"""The clocks of simulated nodes. A wall clock can be set wrong, but a monotonic clock cannot."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class WorldClock:
         return self.epoch_ms + self.elapsed_ms()
 
     def monotonic_ms(self) -> int:
-        """Returns the time without skipped periods, so that they do not count as missed
-        heartbeats."""
+        """Returns the monotonic time, which excludes skipped periods so that they do not count as
+        missed heartbeats."""
         return round(self._passing.awake_s * 1000)
 
     def elapsed_ms(self) -> int:

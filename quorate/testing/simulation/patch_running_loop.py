@@ -71,7 +71,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
             self._ready.append(handle)
         return handle
 
-    call_soon_threadsafe = call_soon  # type: ignore[assignment]  # nobody sleeps who must be woken
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]  # The loop never needs waking.
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Any, *args: Any, context: Any = None
@@ -100,8 +100,8 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Callable[..., Any], *args: Any
     ) -> Any:
-        """Runs a function of a node or a worker at once. A function of a test or a task gets a
-        thread, because it may sleep."""
+        """Runs a function inline if a node or a worker calls it. If a test or a task calls it, the
+        function runs in a simulated thread, because it may sleep."""
         if SEES_SKIPPED_TIME.get():
             call = partial(func, *args)
             if isinstance(executor, ThreadPoolExecutor):

@@ -1,5 +1,5 @@
-"""Tracks which tasks and callbacks belong to each simulated process, so that a kill ends exactly
-those."""
+"""Tracks the asyncio tasks and callbacks of each simulated process, so that killing a process ends
+all of its work and nothing else."""
 
 from __future__ import annotations
 
@@ -104,8 +104,12 @@ SEES_SKIPPED_TIME: contextvars.ContextVar[bool] = contextvars.ContextVar(
 def inherited(
     variables: contextvars.Context | None, callback: object = None
 ) -> contextvars.Context | None:
-    """Assigns an empty context to the current process. The exception is a callback that wakes a
-    task: a task with an empty context is older than the simulation, so it belongs to the test."""
+    """Returns the context `variables`. If the context is empty, first marks it as belonging to the
+    current simulated process.
+
+    If `callback` wakes an asyncio task, an empty context is assigned to the test instead, because a
+    task with an empty context is older than the simulation.
+    """
     if variables is not None and not variables:
         is_woken = isinstance(getattr(callback, "__self__", None), asyncio.Task)
         variables.run(PROCESS.set, None if is_woken else PROCESS.get())
@@ -113,8 +117,8 @@ def inherited(
 
 
 def call_as(process: Process | None, call: Callable[[], T]) -> T:
-    """Runs a call on behalf of `process`, so that in a shared thread the call dies with that
-    process."""
+    """Runs `call` as part of `process`, so that killing the process ends the call even in a shared
+    thread."""
     token = PROCESS.set(process)
     try:
         return call()

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Proposal:
-    """An entry in flight. `reachable` is true if a follower may already hold it."""
+    """A proposed log entry that is still in flight. `reachable` is true if a follower may already
+    hold the entry."""
 
     entry: bytes
     callback: ProposalCallback | None
@@ -33,7 +34,8 @@ class Proposal:
 
 
 class Ledger:
-    """The shared log and the members of one cluster. Times are in seconds of virtual time."""
+    """The simulated Raft group of one cluster: its shared log, its members and its leader. Times
+    are in seconds of virtual time."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: Random, size: int) -> None:
         self.loop = loop
@@ -168,7 +170,7 @@ class Ledger:
     # -- faults ----------------------------------------------------------------------------------
 
     def isolate(self, node_id: str) -> None:
-        """Cut one member off from the others."""
+        """Partitions one member from the other members."""
         self.isolated.add(node_id)
         member = self.members[node_id]
         if self.leader is member:

@@ -26,8 +26,8 @@ SLOW_PROBABILITY = 0.03  # The share of entries that take the realistic path any
 
 
 class FastCommitLedger(Ledger):
-    """A replicated log that commits at once, except around faults. There it simulates latency, so
-    that faults hit entries in flight."""
+    """A replicated log that normally commits entries at once. Shortly before and after a fault it
+    simulates commit latency, so that the fault hits entries in flight."""
 
     faults_expected = 0
     _fault_free_from_s = 0.0
@@ -68,7 +68,8 @@ class FastCommitLedger(Ledger):
 
 
 class LazyConsensus(SimConsensus):
-    """A member that applies entries as they commit only while it is the leader."""
+    """A member that applies the log lazily. As the leader, it applies entries when they commit. As
+    a follower, it applies them only in `catch_up`."""
 
     _machine: LazyState
     _is_catching_up = False
@@ -116,8 +117,11 @@ class LazyConsensus(SimConsensus):
 
 
 class LazyState(RaftState):
-    """A replica that catches up when it is read. One that may be behind has no attribute `state`,
-    so that reading a leader's costs nothing."""
+    """A replica that catches up with the log when its `state` is read.
+
+    While the replica may be behind, the attribute `state` is removed, so that reading it calls
+    `__getattr__`. A leader keeps the plain attribute, so its reads cost nothing extra.
+    """
 
     def __getattr__(self, name: str) -> Any:
         if name != "state":

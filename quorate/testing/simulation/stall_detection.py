@@ -89,7 +89,7 @@ class StallDetector:
         return ""
 
     def _cancel(self) -> None:
-        """Cancels the test, unless the signal has already ended it."""
+        """Cancels the test, unless the signal from `_watch` has already ended the test."""
         if self.why:
             self._cancels += 1
             self._cancelled_in = self._loop.clock.turns

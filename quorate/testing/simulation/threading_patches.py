@@ -44,7 +44,8 @@ def stepped_threads(stack: ExitStack, turns: ThreadScheduler) -> None:
 
 
 def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
-    """Wraps `Condition.wait`, on which Event, Queue, Semaphore and Future are built."""
+    """Wraps `Condition.wait`, so that simulated threads wait in virtual time. Event, Queue,
+    Semaphore and Future are all built on that method."""
 
     def wait(self: Any, timeout: float | None = None) -> bool:
         if not scheduler.is_simulated_thread():
@@ -118,8 +119,9 @@ def _stepped_start(
 
 
 def _outside(scheduler: ThreadScheduler, begin: Callable[[], None]) -> None:
-    """Starts a thread while the caller waits in real time. A new thread signals that it has started
-    before it waits for its turn."""
+    """Calls `begin` to start a thread, and lets the caller wait for that start in real time. This
+    cannot deadlock, because a new thread signals that it has started before it waits for its
+    turn."""
     ident = threading.get_ident()
     is_stepped = ident in scheduler.threads
     scheduler.threads.pop(ident, None)
@@ -131,8 +133,8 @@ def _outside(scheduler: ThreadScheduler, begin: Callable[[], None]) -> None:
 
 
 def _joins_simulation(thread: Thread) -> bool:
-    """Returns whether a thread joins the simulation. The threads of nodes and workers, and the
-    daemon threads of libraries, do not."""
+    """Returns whether a new thread should take turns with the event loop. The threads of nodes and
+    workers, and the daemon threads of libraries, do not."""
     if isinstance(thread, PoolThread):
         return True
     code = getattr(getattr(thread, "_target", None) or type(thread).run, "__code__", None)

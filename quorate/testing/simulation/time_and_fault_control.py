@@ -141,8 +141,9 @@ class World:
         node.storage.heal()
 
     def plan(self, faults: Mapping[str, Duration]) -> None:
-        """Schedules each fault once per period. It happens when the first job starts after a random
-        point in the period."""
+        """Schedules each fault to happen once per period. `faults` maps fault names to periods.
+        After a random point in the period, the fault is injected shortly after the next job
+        starts."""
         for name, period in faults.items():
             if name not in FAULTS:
                 raise ValueError(f"there is no fault {name!r}: choose from {', '.join(FAULTS)}")
@@ -229,7 +230,8 @@ async def simulate(
     counts: tuple[int, int, int],
     jobs_max: int,
 ) -> AsyncIterator[World]:
-    """See `quorate.testing.simulated`."""
+    """Sets up a simulation and yields its `World`. This implements `quorate.testing.simulated`.
+    `counts` holds the numbers of nodes, workers and slots."""
     task = asyncio.current_task()
     assert task is not None
     loop = begin(asyncio.get_running_loop())
@@ -286,8 +288,8 @@ class LaunchRateGuard:
         self._seen, self._begun_s, self._left_s = 0, self._loop.time(), seconds
 
     def check(self, jobs: Sequence[PastJob], launched: int) -> None:
-        """Checks the limit. `jobs` are all finished jobs, and `launched` counts the scheduled jobs
-        that have just finished."""
+        """Stops the simulation if the number of jobs exceeds `jobs_max` or is predicted to. `jobs`
+        are all finished jobs, and `launched` counts the scheduled jobs that have just finished."""
         if len(jobs) > self._jobs_max:
             (most, count), *_ = Counter(map(_source, jobs)).most_common(1)
             problem = f"more than {self._jobs_max:,} jobs have ended, {count:,} of them {most}"

@@ -1,4 +1,4 @@
-"""The real worker, without its watchdog, processes and containers."""
+"""Runs the real worker inside a simulation, without its watchdog, subprocesses and containers."""
 
 from __future__ import annotations
 
