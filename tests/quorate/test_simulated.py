@@ -169,6 +169,18 @@ async def test_what_does_not_work_says_why() -> None:
         assert [job.status for job in world.jobs] == ["failed"] * 3
 
 
+async def test_a_finished_job_shows_its_unique_key() -> None:
+    app = Scheduler()
+
+    @app.task()
+    async def report() -> None: ...
+
+    async with simulated(app, nodes=1) as world:
+        await (await app.submit("report", key="march")).result()
+        await (await report.submit()).result()
+        assert [job.unique_key for job in world.jobs] == ["march", ""]
+
+
 async def test_a_failure_says_how_to_repeat_it() -> None:
     with pytest.raises(AssertionError) as caught:
         async with simulated(Scheduler(), seed=42, nodes=1) as world:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from cluster.api.jobs.unique_key_format import key_without_task
 from cluster.machine.jobs import lifecycle
 
 from ...clients.durations import Duration, to_seconds
@@ -216,6 +217,7 @@ def _past(finished: Finished) -> PastJob:
         error_type=finished.error_type,
         error_message=finished.error_message,
         queue=job.spec_row.spec.queue,
+        unique_key=key_without_task(extra.unique_key) if extra is not None else "",
         schedule_id=extra.schedule_id if extra is not None else "",
         finished_at=datetime.fromtimestamp(finished.finished_ms / 1000, UTC),
     )

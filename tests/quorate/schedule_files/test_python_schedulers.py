@@ -6,7 +6,10 @@ import io
 import os
 import pickle
 import shelve
+import sqlite3
+from argparse import Namespace
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from datetime import UTC, datetime, timedelta, timezone
 from itertools import islice
 from pathlib import Path
@@ -21,7 +24,9 @@ from cluster.schedule_timing_types import Plan, Trigger
 from quorate import Scheduler
 from quorate.contrib.importers import celery_beat
 from quorate.contrib.importers import safe_pickle as pickled
+from quorate.contrib.importers.cli.read_sources import of_file
 from quorate.contrib.importers.import_plan import Planned, Refused
+from quorate.extend import UsageError
 
 START = datetime(2027, 1, 31, 22, 30, tzinfo=UTC)
 
@@ -201,6 +206,29 @@ def test_a_strangers_pickle_is_never_run(tmp_path: Path, monkeypatch: pytest.Mon
     for raw in (b"", b"cos\nsystem\n", b"\x80\x04.", pickle.dumps(state)[:-9], b"garbage"):
         with pytest.raises(ValueError, match="pickle"):
             pickled.read(raw)
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("CREATE TABLE apscheduler_jobs (name)", "apscheduler_jobs: no such column: id"),
+        (
+            "CREATE TABLE django_celery_beat_periodictask (id, crontab_id);"
+            "INSERT INTO django_celery_beat_periodictask VALUES (1, 1);"
+            "CREATE TABLE django_celery_beat_crontabschedule (minute)",
+            "django_celery_beat_crontabschedule in .* cannot be read: no such column: id",
+        ),
+    ],
+    ids=["main table", "referenced table"],
+)
+def test_an_unreadable_table_is_reported_with_the_databases_error(
+    tmp_path: Path, script: str, message: str
+) -> None:
+    path = tmp_path / "jobs.db"
+    with closing(sqlite3.connect(path)) as connection:
+        connection.executescript(script)
+    with pytest.raises(UsageError, match=message):
+        of_file(Namespace(timezone=None), path, path.read_bytes())
 
 
 def test_tables_of_django_celery_beat() -> None:

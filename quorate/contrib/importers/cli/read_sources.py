@@ -27,6 +27,7 @@ from ..import_plan import Entry
 STANDARD_INPUT = "standard input"
 SQLITE = b"SQLite format 3\0"
 JOBS = "apscheduler_jobs"
+BEAT_PREFIX = "django_celery_beat_"
 MODELS = ("periodictask", "crontabschedule", "intervalschedule", "clockedschedule", "solarschedule")
 ZONEINFO = "zoneinfo/"
 _YAML = re.compile(r"""^[ -]*["']?(apiVersion|kind|items)["']?[ \t]*:""", re.MULTILINE)
@@ -190,32 +191,42 @@ def of_database(args: Namespace, address: str) -> tuple[str, Read]:
 
 
 def _of_tables(args: Namespace, place: str, connection: Any) -> Read:
+    """Reads the table of APScheduler, or else the tables of django-celery-beat."""
     jobs = _rows(connection, JOBS)
-    if jobs is not None:
+    if not isinstance(jobs, str):
         try:
             states = [bytes(row["job_state"]) for row in jobs]
             return Read(apscheduler.read_rows(states), f"table {JOBS}")
         except (KeyError, TypeError, ValueError) as error:
             raise UsageError(f"the table {JOBS} in {place} cannot be read: {error}") from error
-    found = {name: _rows(connection, f"django_celery_beat_{name}") for name in MODELS}
-    if found["periodictask"] is None:
+    found = {name: _rows(connection, BEAT_PREFIX + name) for name in MODELS}
+    tasks = found["periodictask"]
+    if isinstance(tasks, str):
         raise UsageError(
-            f"the database {place} has neither the table {JOBS} nor those of django-celery-beat"
+            f"the database {place} has no readable table of APScheduler ({JOBS}: {jobs}) or of "
+            f"django-celery-beat ({BEAT_PREFIX}periodictask: {tasks})"
         )
-    tables = {name: {row["id"]: row for row in rows or ()} for name, rows in found.items()}
+    tables = {}
+    for name, rows in found.items():
+        # Older versions of django-celery-beat lack some tables, and then no task refers to them.
+        column = name.removesuffix("schedule") + "_id"
+        if isinstance(rows, str) and any(task.get(column) is not None for task in tasks):
+            raise UsageError(f"the table {BEAT_PREFIX}{name} in {place} cannot be read: {rows}")
+        tables[name] = {} if isinstance(rows, str) else {row["id"]: row for row in rows}
     zone = args.timezone or "UTC"
     return Read(celery_beat.read_models(tables, zone), "tables of django-celery-beat")
 
 
-def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | None:
-    """Returns the rows of a table as dicts, or None if the query fails, as for a missing table."""
+def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | str:
+    """Returns the rows of a table as dicts, or the database's error message if the query fails."""
     cursor = connection.cursor()
     try:
         cursor.execute(f"SELECT * FROM {table} ORDER BY id")
-    except Exception:  # The driver is optional, so its exceptions cannot be named.
-        return None
+        rows = cursor.fetchall()
+    except Exception as error:  # The driver is optional, so its exceptions cannot be named.
+        return str(error).partition("\n")[0]
     names = [column[0] for column in cursor.description]
-    return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
+    return [dict(zip(names, row, strict=True)) for row in rows]
 
 
 def of_program(spec: str) -> Read:
