@@ -202,11 +202,11 @@ def framed(message: Any) -> bytes:
 def receive(link: socket.socket) -> bytes | None:
     """Blocks until a message arrives, and returns it undecoded. Returns None once the other end has
     closed the socket."""
-    head = _exactly(link, LENGTH.size)
-    return _exactly(link, *LENGTH.unpack(head)) if head else None
+    head = _read_exactly(link, LENGTH.size)
+    return _read_exactly(link, *LENGTH.unpack(head)) if head else None
 
 
-def _exactly(link: socket.socket, count: int) -> bytes:
+def _read_exactly(link: socket.socket, count: int) -> bytes:
     parts = bytearray()
     while len(parts) < count:
         part = b""

@@ -191,7 +191,7 @@ async def run_add(client: Client, args: Namespace) -> Shown:
 
 async def run_remove(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster remove`."""
-    removal = client.members.remove(args.id, timeout=args.timeout, on_risk=UpgradeProgress())
+    removal = client.members.remove(args.id, timeout=args.timeout, on_risk=HistoryCopyProgress())
     await _or_by_force(args, client, args.id, removal)
     return done(f"removed {args.id}", {"id": args.id, "removed": True})
 
@@ -199,7 +199,7 @@ async def run_remove(client: Client, args: Namespace) -> Shown:
 async def run_replace(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster replace`."""
     removal = client.members.replace(
-        args.old, args.new, args.timeout, on_risk=UpgradeProgress(), on_silence=complain
+        args.old, args.new, args.timeout, on_risk=HistoryCopyProgress(), on_silence=complain
     )
     await _or_by_force(args, client, args.old, removal)
     return done(f"{args.new} replaces {args.old}", {"added": args.new, "removed": args.old})
@@ -219,7 +219,7 @@ async def _or_by_force(
         await client.members.remove(member_id, force=True)
 
 
-class UpgradeProgress:
+class HistoryCopyProgress:
     """Prints on stderr the progress of copying a leaving member's history to the other nodes."""
 
     def __init__(self) -> None:

@@ -139,7 +139,7 @@ class DevCluster:
 
     async def _start(self) -> None:
         size = self._cell_size
-        access = self._require_keys() if self._args.cells > 1 else []
+        access = self._create_admin_key() if self._args.cells > 1 else []
         for index, (raft, http) in enumerate(zip(self._raft, self._http, strict=True), 1):
             data = self._folder / f"n{index}"
             data.mkdir(parents=True, exist_ok=True)
@@ -158,7 +158,7 @@ class DevCluster:
         if (message := await self._unless_stopped(steps)) is not None:
             print(f"{counts}; data in {self._folder}\n{self._about_cells()}{message}", flush=True)
 
-    def _require_keys(self) -> list[str]:
+    def _create_admin_key(self) -> list[str]:
         """Creates an admin key for this process and its children, because cells need API keys.
         Returns the flags that give the key to the nodes."""
         file = self._folder.resolve() / "admin.key"

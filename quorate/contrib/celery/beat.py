@@ -75,7 +75,7 @@ def _spec(app: Celery, name: str, entry: Mapping[str, Any]) -> ScheduleSpec:
         message = Message(is_periodic=True)
         sig = Signature(entry["task"], entry.get("args"), entry.get("kwargs"), entry.get("options"))
         when = timing_of(entry["schedule"], app.zone_name, relative=entry.get("relative", False))
-        options = job_options(app, sig, message, is_step=True)
+        options = job_options(app, sig, message, is_scheduled=True)
         message.nonce = ids.nonce(sig.task, _id(app.main, name))  # each run adds its job id
         if "schedule" in when and (late := app.conf.beat_cron_starting_deadline):
             options["catchup_window"] = late

@@ -123,12 +123,12 @@ def options_of(app: Celery, sig: Signature) -> dict[str, Any]:
 
 
 def job_options(
-    app: Celery, sig: Signature, message: Message, *, is_step: bool = False
+    app: Celery, sig: Signature, message: Message, *, is_scheduled: bool = False
 ) -> dict[str, Any]:
     """Returns the job's options, and writes the rest of the task call into `message`.
 
-    No Celery signal is sent. `is_step` means that the job belongs to a schedule, so its times count
-    from each run.
+    No Celery signal is sent. `is_scheduled` means that the job belongs to a schedule, so its times
+    count from each run.
     """
     given, task = options_of(app, sig), app.tasks.get(str(sig.task))
     args, kwargs = list(sig.args), dict(sig.kwargs)
@@ -160,7 +160,7 @@ def job_options(
         "max_retries": LOSSES_MAX if task is not None and task.is_acked_late else 0,
     }
     wanted = {option: value for option, value in wanted.items() if value is not None}
-    return wanted | (_schedule_times(app, given) if is_step else _times(app, given, message))
+    return wanted | (_schedule_times(app, given) if is_scheduled else _times(app, given, message))
 
 
 def _dumped(value: Any) -> Any:

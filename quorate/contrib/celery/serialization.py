@@ -50,7 +50,7 @@ def encode(value: Any) -> Any:
     codec = _codec()
     if codec is None:
         return _as_json(value)
-    return _exactly([*value] if type(value) is tuple else value, codec)
+    return _encode_with_codec([*value] if type(value) is tuple else value, codec)
 
 
 def _codec() -> Codec | None:
@@ -90,7 +90,7 @@ def _required_codec() -> Codec:
     return codec
 
 
-def _exactly(value: Any, codec: Codec) -> Any:
+def _encode_with_codec(value: Any, codec: Codec) -> Any:
     """Encodes a value with the application's custom serializer.
 
     Lists, dicts with string keys and plain values stay readable JSON. Only other values go through
@@ -100,10 +100,10 @@ def _exactly(value: Any, codec: Codec) -> Any:
     if kind in PLAIN:
         return value
     if kind is list:
-        return [_exactly(each, codec) for each in value]
+        return [_encode_with_codec(each, codec) for each in value]
     is_signature = isinstance(value, dict) and kind.__module__.startswith(f"{__package__}.")
     if is_signature or (kind is dict and all(type(name) is str for name in value)):
-        return _mapping(value, lambda each: _exactly(each, codec))
+        return _mapping(value, lambda each: _encode_with_codec(each, codec))
     try:
         data = codec[0](value)
     except Exception as error:

@@ -47,7 +47,7 @@ async def end_leftovers(executors: Iterable[Executor], connect: Callable[..., Tr
             await asyncio.sleep(EVERY_SECONDS)
             for cleaner in cleaners:
                 try:
-                    await cleaner.sweep(at_all=sweep % ALL_EVERY == 0)
+                    await cleaner.sweep(include_earlier_runs=sweep % ALL_EVERY == 0)
                 except (EngineUnavailable, QuorateError) as error:
                     logger.info(
                         "the worker could not remove leftover containers or jobs from an external "
@@ -66,11 +66,11 @@ class OrphanCleaner:
         self._transport = transport
         self._before = set[str]()  # The orphans that the previous full check found.
 
-    async def sweep(self, *, at_all: bool) -> None:
+    async def sweep(self, *, include_earlier_runs: bool) -> None:
         """Removes the work of finished jobs from the engine.
 
-        With `at_all`, also removes the work of earlier runs of live jobs. Such work is removed only
-        when a second sweep finds it, because a worker may still be stopping it.
+        With `include_earlier_runs`, also removes the work of earlier runs of live jobs. Such work
+        is removed only when a second sweep finds it, because a worker may still be stopping it.
         """
         staying = self._executor.staying
         found = [name for name in map(Name.read, await self._executor.left()) if name is not None]
@@ -80,9 +80,9 @@ class OrphanCleaner:
             if name.job_number in ended:
                 if await self._is_over(name):
                     await self._remove(name.text)
-            elif at_all and await self._is_past(name):
+            elif include_earlier_runs and await self._is_past(name):
                 over.add(name.text)
-        if at_all:
+        if include_earlier_runs:
             for text in over & self._before:
                 await self._remove(text)
             self._before = over - self._before

@@ -360,7 +360,7 @@ class MessageParser:
             return shown or None, {}
         del self._begun[number]
         try:
-            message = _understood("".join(parts))
+            message = _parse_message("".join(parts))
         except (ValueError, RecursionError) as error:  # The engine may have lost a line.
             self._is_result_damaged |= parts[0].startswith(RESULT_PREFIX)
             return f"{shown}[quorate: a message from the program is not understood: {error}]", {}
@@ -370,7 +370,7 @@ class MessageParser:
         return shown or None, message
 
 
-def _understood(text: str) -> Mapping[str, Any]:
+def _parse_message(text: str) -> Mapping[str, Any]:
     """Parses a message from the program, and raises ValueError if it is invalid.
 
     Lone surrogates are accepted, because file names can contain them.

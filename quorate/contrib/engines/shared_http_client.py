@@ -45,11 +45,11 @@ class Reply(NamedTuple):
 class HttpApi:
     """The base class of clients for an engine's HTTP API.
 
-    `passing` lists the statuses of temporary errors. `token` is called for each request.
+    `temporary_statuses` lists the statuses of temporary errors. `token` is called for each request.
     """
 
     engine = ""
-    passing: tuple[int, ...] = TEMPORARY
+    temporary_statuses: tuple[int, ...] = TEMPORARY
 
     def __init__(
         self, url: str, token: Callable[[], str], tls: ssl.SSLContext | None = None
@@ -68,7 +68,7 @@ class HttpApi:
         """
         async with self.open(method, path, body, query=query, seconds=ANSWER_SECONDS) as answer:
             reply = await reply_of(answer)
-        if reply.status in self.passing:
+        if reply.status in self.temporary_statuses:
             await wait_as_asked(answer)
             raise EngineUnavailable(f"{self.engine} answered {reply.status}: {reply.message}")
         return reply

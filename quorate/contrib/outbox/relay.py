@@ -189,7 +189,7 @@ class Relay:
                     claim = await call(self._claims.turn, outcome, self._unsettled, rows_max)
                     outcome = None
                 self._unsettled = "" if claim is None else claim.batch
-                outage_log.is_over()
+                outage_log.record_recovery()
             except Exception as error:  # whatever a driver raises
                 if self._is_stopped.is_set():
                     return
@@ -199,7 +199,7 @@ class Relay:
                 if isinstance(error, Locked):
                     # The lock may never be released. The batch is taken over when it is.
                     outcome, self._unsettled = None, ""
-                await self._pause(outage_log.of("the database", error))
+                await self._pause(outage_log.record_error("the database", error))
                 continue
             if claim is None:
                 self._log_drained()
@@ -210,11 +210,11 @@ class Relay:
                 continue
             outcome = await self._hand_over(client, claim, outage_log)
             self._unsettled = ""
-            if outcome.is_parted:
+            if outcome.needs_smaller_batch:
                 rows_max = len(claim.rows) // 2
             # If a batch is not atomic and its response is lost, its accepted part is unknown.
             else:
-                rows_max = min(rows_max * 2, self.rows_max) if outcome.is_whole else 1
+                rows_max = min(rows_max * 2, self.rows_max) if outcome.is_atomic else 1
             busy_at = loop.time()
 
     async def _take_over(self, call: Callable[..., Any]) -> Claim | None:
@@ -239,9 +239,9 @@ class Relay:
             try:
                 outcome = await hand_over(client.transport, claim)
             except Exception as error:  # A proxy may respond with anything.
-                await self._pause(outage_log.of("the cluster", error))
+                await self._pause(outage_log.record_error("the cluster", error))
                 continue
-            outage_log.is_over()
+            outage_log.record_recovery()
             for row_id, reason in outcome.refused.items():
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)
@@ -296,18 +296,18 @@ class OutageLog:
         self._relay = relay
         self._pause_seconds = 0.0
 
-    def of(self, whose: str, error: Exception) -> float:
+    def record_error(self, source: str, error: Exception) -> float:
         """Records an error, and returns the seconds to wait before the retry."""
         if not self._pause_seconds:
             message = " ".join(str(error).split()) or type(error).__name__
             logger.warning(
-                "%r got an error from %s, and will retry: %s", self._relay, whose, message
+                "%r got an error from %s, and will retry: %s", self._relay, source, message
             )
         longer = max(self._pause_seconds * 2, TROUBLE_PAUSE_MIN_SECONDS)
         self._pause_seconds = min(longer, TROUBLE_PAUSE_MAX_SECONDS)
         return self._pause_seconds
 
-    def is_over(self) -> None:
+    def record_recovery(self) -> None:
         if self._pause_seconds:
             logger.warning("%r has recovered from its errors, and relays jobs again", self._relay)
         self._pause_seconds = 0.0
@@ -364,9 +364,9 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
             raise error from None  # The first error is more informative.
         if not answer.ids:
             return _after_refusal(claim, error, is_invalid)._replace(
-                is_whole=is_atomic, seconds=seconds
+                is_atomic=is_atomic, seconds=seconds
             )
-    return _outcome_of(claim, answer)._replace(is_whole=is_atomic)
+    return _outcome_of(claim, answer)._replace(is_atomic=is_atomic)
 
 
 def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outcome:
@@ -376,7 +376,7 @@ def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outco
     if len(ids) == 1 and (is_invalid or is_forbidden):
         return Outcome(claim, {first.id: str(error)})
     if is_invalid:
-        return Outcome(claim, {}, ids, is_parted=True)
+        return Outcome(claim, {}, ids, needs_smaller_batch=True)
     return Outcome(claim, {}, ids, no_room=str(error))
 
 

@@ -192,16 +192,16 @@ class Outcome(NamedTuple):
     """The result of submitting a batch. Each row was submitted, unless it is `refused` with a
     reason or must be tried `again` in another batch.
 
-    * `is_parted`: the next batch must be smaller.
-    * `is_whole`: the cluster accepts batches atomically, as it does from feature level 10 on.
+    * `needs_smaller_batch`: the next batch must be smaller.
+    * `is_atomic`: the cluster accepts batches atomically, as it does from feature level 10 on.
     * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
     """
 
     claim: Claim
     refused: Mapping[int, str] = {}
     again: Sequence[int] = ()
-    is_parted: bool = False
-    is_whole: bool = True
+    needs_smaller_batch: bool = False
+    is_atomic: bool = True
     no_room: str = ""
     seconds: float = 0.0
 

@@ -184,11 +184,11 @@ class Target:
         table.
         """
         store, count = self.store, 0
-        passing = (*store.conflicts, *(store.row_errors if is_first else ()))
+        retryable = (*store.conflicts, *(store.row_errors if is_first else ()))
         while True:
             try:
                 return work()
-            except passing:
+            except retryable:
                 store.roll_back()
                 count += 1
                 if count == TRIES:

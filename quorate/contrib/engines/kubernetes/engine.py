@@ -77,7 +77,9 @@ class KubernetesEngine:
         if reply.status == 409:
             if isinstance(reply.body, dict) and reply.body.get("reason") == "AlreadyExists":
                 return False
-            _good(reply)  # Other conflicts are temporary, such as concurrent updates of a quota.
+            _body_or_raise(
+                reply
+            )  # Other conflicts are temporary, such as concurrent updates of a quota.
         if not reply.is_ok:
             # Quotas and admission policies are checked before the name, so the Job may exist.
             found = await self._api.call("GET", f"{self._api.jobs}/{name}")
@@ -171,11 +173,11 @@ class KubernetesEngine:
         reply = await self._api.call("GET", f"{self._api.jobs}/{name}")
         if reply.status == 404:
             return None
-        job: Mapping[str, Any] = _good(reply)
+        job: Mapping[str, Any] = _body_or_raise(reply)
         return job
 
     async def _found(self, query: Query) -> Any:
-        return _good(await self._api.call("GET", self._api.pods, query=query))
+        return _body_or_raise(await self._api.call("GET", self._api.pods, query=query))
 
     async def _read(self, pod: PodState, after: str) -> AsyncIterator[tuple[str, str]]:
         """Yields the new lines of one response, each with the position after it."""
@@ -263,13 +265,13 @@ async def remove(api: KubernetesApi, name: str) -> None:
     """Deletes the Job and its pod. Without a propagation policy, the pod would stay."""
     reply = await api.call("DELETE", f"{api.jobs}/{name}", {"propagationPolicy": "Background"})
     if reply.status != 404:
-        _good(reply)
+        _body_or_raise(reply)
 
 
 async def names_of_all(api: KubernetesApi) -> list[str]:
     """Returns the names of all Jobs that Quorate manages in the namespace."""
     reply = await api.call("GET", api.jobs, query={"labelSelector": SELECTOR})
-    return [job["metadata"]["name"] for job in _good(reply)["items"]]
+    return [job["metadata"]["name"] for job in _body_or_raise(reply)["items"]]
 
 
 def _end_of(job: Mapping[str, Any]) -> Mapping[str, Any] | None:
@@ -305,7 +307,7 @@ def _pods_of(job: Mapping[str, Any]) -> Query:
     return {"labelSelector": ",".join(f"{name}={value}" for name, value in labels.items())}
 
 
-def _good(reply: Reply) -> Any:
+def _body_or_raise(reply: Reply) -> Any:
     """Returns the body of a successful response, and raises EngineUnavailable otherwise.
 
     Every error counts as temporary, because even a missing permission may be granted again.
@@ -395,7 +397,11 @@ class KubernetesApi(HttpApi):
     """The client for one namespace."""
 
     engine = "Kubernetes"
-    passing = (401, 500, *HttpApi.passing)  # 401: the token may just have been rotated.
+    temporary_statuses = (
+        401,
+        500,
+        *HttpApi.temporary_statuses,
+    )  # 401: the token may just have been rotated.
 
     def __init__(self, access: Access, namespace: str = "") -> None:
         super().__init__(access.url, access.token, access.tls)
