@@ -133,7 +133,7 @@ class Losses:
         for command, result in zip(batch.commands, results, strict=True):
             self._note_command(command, result, first_id)
         self._note_effects(effects, first_id)
-        self._note_steps(first_id)
+        self._attribute_jobs_to_lost_workflows(first_id)
 
     def _note_command(self, command: Any, result: Result, first_id: int) -> None:
         if isinstance(command, Signed):
@@ -166,8 +166,9 @@ class Losses:
             str(flow.id), flow.name, flow.key or None, "running", time_text(flow.created_ms), action
         )
 
-    def _note_steps(self, first_id: int) -> None:
-        """Label the jobs that lost workflows have created in this entry."""
+    def _attribute_jobs_to_lost_workflows(self, first_id: int) -> None:
+        """List the jobs that a lost workflow created in this entry under that workflow, with the
+        action `lost_workflow`. If the workflow has ended, record its status."""
         for flow in list(self._running.values()):
             lost = self.workflows[flow.id]
             for step in flow.steps if self._state.next_job_id > first_id else ():

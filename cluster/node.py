@@ -16,9 +16,9 @@ from typing import Self
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.actor_setup import alert_duties
-from cluster.actors.dispatch.app_release_expiry import ReleaseWatch
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.dispatch.pinned_job_timeout import ReleaseWatch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.gap_fetcher import Fetcher
 from cluster.actors.history.member_removal_check import RemovalCheck

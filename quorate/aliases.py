@@ -110,7 +110,7 @@ MOVED: dict[str, str] = {
     "quorate.clients.resources.report": "quorate.clients.resources.finished_job_report",
     "quorate.clients.resources.rules": "quorate.clients.resources.event_rules",
     "quorate.clients.texts.hidden_records": "quorate.clients.texts.log_masking",
-    "quorate.clients.texts.log_lines": "quorate.clients.texts.log_formats",
+    "quorate.clients.texts.log_lines": "quorate.clients.texts.logging_setup",
     "quorate.clients.texts.masking": "quorate.clients.texts.secret_masking",
     "quorate.connection": "quorate.clients.connection",
     "quorate.context": "quorate.application.context",

@@ -71,7 +71,7 @@ HELPERS = {
     "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
     "quorate.clients.durations": "Duration",
     "quorate.clients.payloads": "encode_payload=encode",
-    "quorate.clients.texts.log_formats": (
+    "quorate.clients.texts.logging_setup": (
         "LOG_FORMAT=TEXT configure_logging=configure is_default_log_handler=is_default_handler"
     ),
     "quorate.clients.texts.log_masking": "mask_secrets=hide_in",
@@ -113,10 +113,10 @@ if TYPE_CHECKING:
     from .cli.processes.worker import add_worker_options, load_module, run_worker
     from .clients.durations import Duration
     from .clients.payloads import encode as encode_payload
-    from .clients.texts.log_formats import TEXT as LOG_FORMAT
-    from .clients.texts.log_formats import configure as configure_logging
-    from .clients.texts.log_formats import is_default_handler as is_default_log_handler
     from .clients.texts.log_masking import hide_in as mask_secrets
+    from .clients.texts.logging_setup import TEXT as LOG_FORMAT
+    from .clients.texts.logging_setup import configure as configure_logging
+    from .clients.texts.logging_setup import is_default_handler as is_default_log_handler
     from .clients.texts.secret_masking import masked as mask_urls
     from .clients.transport import Transport
     from .clients.upload_file_to_url import without_credentials as strip_credentials

@@ -77,7 +77,7 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
     slices, refused = Slices(services.clock), list[wire.NotDeclared]()
     tasks: dict[str, TaskOptions] = {}
     for task, options in request.tasks.items():
-        tasks[task] = _checked(services, request, task, options, refused)
+        tasks[task] = _validated_options(services, request, task, options, refused)
         await slices.step()
     changed: dict[str, None] = {}
     for tenant, names in _task_chunks([*queues], [*tasks]):
@@ -137,7 +137,7 @@ def _is_confined() -> bool:
     return bool(principal.queues) and not principal.has_tenant
 
 
-def _checked(
+def _validated_options(
     services: Services,
     request: wire.DeclareRequest,
     task: str,
@@ -145,7 +145,8 @@ def _checked(
     refused: list[wire.NotDeclared],
 ) -> TaskOptions:
     """Validates a task's options and returns them as they are stored. Raises ProblemError if no job
-    could have them."""
+    could have them. A queue or follow-up job that the API key may not use is dropped, and such a
+    follow-up is added to `refused`."""
     check_label(task, "/tasks")
     if options == NO_OPTIONS:
         return options

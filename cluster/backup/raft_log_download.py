@@ -133,7 +133,7 @@ def _from_ms(data: Path, paths: list[Path]) -> int:
 
 
 def _taken_ms(path: Path) -> int:
-    return snapshot.header_in(chunks_of(SnapshotFile(path, 0, 0))).now_ms
+    return snapshot.read_header(chunks_of(SnapshotFile(path, 0, 0))).now_ms
 
 
 def _archived_files_since(

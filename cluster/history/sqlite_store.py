@@ -233,7 +233,7 @@ class Store:
                     (*wanted.arguments, band, before_id),
                 )
                 outlined = [ChunkOutline(*outline) for outline in outlines]
-                for rows, position in newest(outlined, self.chunk, query, before_id):
+                for rows, position in merge_newest_first(outlined, self.chunk, query, before_id):
                     found.append(self._row(rows, position))
                     if len(found) == limit:
                         return found, found[-1].job_id
@@ -483,7 +483,7 @@ class ChunkOutline(NamedTuple):
     fits: bool
 
 
-def newest(
+def merge_newest_first(
     outlines: Sequence[ChunkOutline], read: Callable[[int], Chunk], query: Query, before_id: int
 ) -> Iterator[tuple[Chunk, int]]:
     """Lazily merges the chunks of one band (4096 job ids) into a listing. Yields (chunk, position)

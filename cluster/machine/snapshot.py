@@ -215,10 +215,10 @@ def changed(chunks: Iterable[bytes], change: Callable[[Any, str], Any]) -> Itera
 
 def digest_in(chunks: Iterable[bytes]) -> int:
     """Return the digest of the state that `load` would rebuild. Raises ValueError."""
-    return header_in(chunks).digest
+    return read_header(chunks).digest
 
 
-def header_in(chunks: Iterable[bytes]) -> Header:
+def read_header(chunks: Iterable[bytes]) -> Header:
     """Decode only the snapshot's header. Raises ValueError."""
     for section, body in _sections(chunks):
         if section == "header":

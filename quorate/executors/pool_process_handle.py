@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..clients.texts.log_formats import is_json
+from ..clients.texts.logging_setup import is_json
 from . import process_messages as wire
 from .fork_server import ForkedProcess
 

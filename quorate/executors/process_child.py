@@ -43,8 +43,8 @@ from ..application.telemetry_observers import notify_failed
 from ..application.workflow_functions import Step
 from ..clients.payloads import encode, encode_result
 from ..clients.texts import print_any_text, safe
-from ..clients.texts.log_formats import configure
 from ..clients.texts.log_masking import hide_in_records
+from ..clients.texts.logging_setup import configure
 from ..clients.texts.secret_masking import Mask
 from ..errors import BeginAgain, NonRetryable
 from ..utils import django_setup

@@ -15,7 +15,7 @@ from observed_nodes import ObservedCluster, ObservedNode, StartWorker, simulatio
 
 from quorate import Context, Scheduler
 from quorate.clients.texts import print_any_text
-from quorate.clients.texts.log_formats import JsonLines
+from quorate.clients.texts.logging_setup import JsonLines
 
 app_log = logging.getLogger("shop.mail")
 

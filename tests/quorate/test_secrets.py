@@ -20,8 +20,8 @@ from left_on_disk import pieces
 
 from quorate import Client, Context, JobFailed, Scheduler, Worker
 from quorate.application.attempts.log_and_print_capture import PrintedLines, keep_records
-from quorate.clients.texts.log_formats import JsonLines
 from quorate.clients.texts.log_masking import hide_in_records
+from quorate.clients.texts.logging_setup import JsonLines
 from quorate.clients.texts.secret_masking import HIDDEN, SECRETS_MAX, Mask
 from quorate.errors import QuorateError, ValidationError
 from quorate.testing import local_node

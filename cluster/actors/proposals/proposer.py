@@ -250,8 +250,9 @@ class Proposer:
         return bool(self._queue or self._in_flight)
 
     def _schedule_entry(self) -> None:
-        """Schedule the next entry. If an entry is in flight, wait for it for up to
-        IN_FLIGHT_WAIT_S."""
+        """Schedule `_propose_entry`, normally for the next turn of the event loop. It is delayed
+        while another entry is in flight or the commit delay is on, so that more commands can join.
+        At `in_flight_max`, nothing is scheduled until an entry has committed."""
         if self._scheduled_entry is not None or self._in_flight >= self.in_flight_max:
             return
         loop = asyncio.get_running_loop()

@@ -15,7 +15,7 @@ from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import HISTORY_HEADER, Call, Consistency, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import read_barrier
-from cluster.api.http.file_streaming import send
+from cluster.api.http.sendfile_responses import send
 from cluster.backup import BackupError
 from cluster.backup.raft_log_download import NodeLog
 from cluster.backup.take_backup import OpenBackup, take

@@ -138,7 +138,7 @@ def build_message(
         *end,
         rows=len(taken),
         kept_from_ms=pruned_ms,
-        chunks=list(_packed(chunks, taken)),
+        chunks=list(_encode_chunks(chunks, taken)),
         events=[each for each in events if covers_all or schedule_runs.index_of(each) <= end.entry],
         steps=step_journals.stored(
             db, [job_id for _, job_id, _, _ in taken if job_id in step_bytes]
@@ -191,7 +191,7 @@ def _fitting(
     return rows[:ROWS_MAX]
 
 
-def _packed(chunks: Sequence[Chunk], rows: Sequence[Pick]) -> Iterator[tuple[int, bytes]]:
+def _encode_chunks(chunks: Sequence[Chunk], rows: Sequence[Pick]) -> Iterator[tuple[int, bytes]]:
     """Encodes the rows as chunks, each with one band and no duplicate job id."""
     groups: dict[tuple[int, int], list[Pick]] = {}
     times: dict[int, int] = {}

@@ -144,7 +144,7 @@ def _of_node(root: Path) -> RecordedLog:
             raise BackupError(str(error)) from error
 
     starts = [
-        StartingState(one.index, _read(one, snapshot.header_in).now_ms, *_readers(one))
+        StartingState(one.index, _read(one, snapshot.read_header).now_ms, *_readers(one))
         for one in found.snapshots
     ]
     if found.is_complete:

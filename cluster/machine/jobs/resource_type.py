@@ -153,7 +153,7 @@ RESOURCE_TYPE = ResourceType(
         "jobs.job_changes",
         "jobs.ending.failed_attempts",
         "jobs.same_entry_assignment",
-        "jobs.ending.app_release_expiry",
+        "jobs.ending.pinned_job_timeout",
         "jobs.keys.rate_limit_cost_correction",
         "jobs.keys.attach_limit_keys",
         "jobs.links.dependencies_and_callbacks",

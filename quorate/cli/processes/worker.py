@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ... import extend
-from ...clients.texts.log_formats import configure
+from ...clients.texts.logging_setup import configure
 from ...wire.parsing.env_value_cleanup import bare
 from ..options import (
     UsageError,

@@ -50,8 +50,8 @@ class Command:
             )
 
     async def done(self) -> str:
-        """Waits for the command and returns its text. Raises DrillError if it fails or times
-        out."""
+        """Waits for the command to exit, and returns its command line. Raises DrillError if it
+        fails or times out."""
         while (code := self._process.poll()) is None:
             if time.monotonic() > self._give_up_at:
                 raise DrillError(

@@ -121,7 +121,7 @@ class Store(ABC):
             return f"DECIMAL({max(kind.digits - kind.scale, 0) + scale}, {scale})"
         return self.types["double" if kind.name == "single" else kind.name]
 
-    def sized(self, values: Sequence[Any]) -> Kind:
+    def kind_for_decimals(self, values: Sequence[Any]) -> Kind:
         """Return the kind of a new column for decimals that have no declared precision."""
         return Kind("decimal")
 
@@ -397,7 +397,7 @@ class DuckDBStore(Store):
             return f"{kind.name.upper()}_NS"
         return super().type_of(kind)
 
-    def sized(self, values: Sequence[Any]) -> Kind:
+    def kind_for_decimals(self, values: Sequence[Any]) -> Kind:
         """Choose a scale that fits the values, or text if no DECIMAL can hold them all."""
         before, after = decimal_size(values)
         if before + after > self.DIGITS_MAX:

@@ -81,7 +81,7 @@ def _fetched(address: str, folder: Path) -> str:
 class _CSVStore(DuckDBStore):
     """Collects the rows of a CSV file, in which a decimal can have any number of digits."""
 
-    def sized(self, values: Sequence[Any]) -> Kind:
+    def kind_for_decimals(self, values: Sequence[Any]) -> Kind:
         return Kind("text")
 
 

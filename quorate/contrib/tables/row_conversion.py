@@ -158,7 +158,7 @@ class Rows:
             if not kind.name:
                 kind = kind_of_values(values_of(name))
             if kind.name == "decimal" and not kind.digits:
-                kind = self._store.sized(list(values_of(name)))
+                kind = self._store.kind_for_decimals(list(values_of(name)))
             self._columns.append(source._replace(kind=kind))
         self._fitting = self._fit(self._columns)
         is_same = not (self._transform or self._transform_batch)

@@ -11,7 +11,7 @@ import pytest
 from aiohttp import ClientPayloadError, web
 from aiohttp.test_utils import TestClient, TestServer
 
-from cluster.api.http import file_streaming as extents
+from cluster.api.http import sendfile_responses as extents
 from cluster.backup.errors import BackupError
 from cluster.backup.tar_format import Extent
 

@@ -1,4 +1,4 @@
-"""The worker's log formats: plain text, or one JSON object per line with a UTC timestamp."""
+"""Configures Python's logging for a worker, as plain text or as one JSON object per line."""
 
 from __future__ import annotations
 
