@@ -10,7 +10,7 @@ from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.locks import AcquireLock
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workers.job_requirements import PARTS, Wants

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parent.parent
 
 CODE_CALLS = {"eval", "exec", "compile", "__import__"}
 DETERMINISTIC = ("cluster.machine", "cluster.timerwheel")
-CLOCKLESS = (*DETERMINISTIC, "cluster.policy", "cluster.insight.forecast.model")
+CLOCKLESS = (*DETERMINISTIC, "cluster.policy", "cluster.insight.forecast.discrete_time_model")
 CLOCK_CALLS = {"now", "utcnow", "today"}
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
+from cluster.consensus.log.binary_format import BASE, ENTRY, record
 from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.log.records import BASE, ENTRY, record
 from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.history.chunks.merging import SPAN_MS_MAX, Merger

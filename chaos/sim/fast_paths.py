@@ -30,7 +30,7 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from cluster.machine.jobs.storage import blocks, bulk_fast_paths, operations, slices, starting
+from cluster.machine.jobs.storage import attempt_start, blocks, bulk_fast_paths, operations, slices
 from cluster.machine.jobs.storage.snapshot_columns import job_columns
 from cluster.machine.jobs.storage.table import single_jobs
 from cluster.machine.state import State
@@ -79,7 +79,7 @@ PROBES = {name: probe for cases in PATHS.values() for name, probe in cases.items
 IN_TWIN = ContextVar("in_twin", default=False)  # Only the paths that nodes take are counted.
 THRESHOLDS = (
     (blocks, "BLOCK_JOBS_MIN"), (slices, "SLICE_JOBS_MIN"),
-    (bulk_fast_paths, "BULK_JOBS_MIN"), (starting, "SHARE_JOBS_MIN"),
+    (bulk_fast_paths, "BULK_JOBS_MIN"), (attempt_start, "SHARE_JOBS_MIN"),
 )  # fmt: skip
 NODE_COMPARED_EVERY = 50  # entries; the log of a split is short
 JOB_SECTIONS = (b"\x92\xa4jobs", b"\x92\xa6blocks")  # How their snapshot records begin.

@@ -14,7 +14,7 @@ from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import (
     ITEM,

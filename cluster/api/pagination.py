@@ -14,8 +14,8 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Call, ReadQuery
 from cluster.api.errors import refusal
 from cluster.api.jobs.lookup_and_listing import cursor_of, fitting_answers, place_in
+from cluster.machine.base.dict_with_sorted_index import Search
 from cluster.machine.base.named_resources import NamedRows
-from cluster.machine.base.sorted_dict import Search
 from cluster.machine.command_results import Rejected
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX

@@ -28,7 +28,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
 from cluster.api.jobs.lookup_and_listing import find_job, page, parse_job_id
 from cluster.api.jobs.request_to_job_groups import definition_payload, group_of
 from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, ids_of, request_key, submit
-from cluster.api.nodes.stats import stats_of
+from cluster.api.nodes.counts_and_metrics import stats_of
 from cluster.api.schedules import schedule_routes
 from cluster.api.workers.list_and_drain_routes import worker_answer
 from cluster.machine import views

@@ -41,7 +41,7 @@ from cluster.machine.base.yielding_generators import at_once
 from cluster.machine.cells import HOME, CellName, PutCell, Urls
 from cluster.machine.command_results import DONE
 from cluster.machine.event_rules import Rule, Rules
-from cluster.machine.hooks import Hook, Hooks
+from cluster.machine.incoming_webhooks import Hook, Hooks
 from cluster.machine.splits import CancelSplit, EndSplit, Split, SplitOff, splits
 from cluster.machine.splitting.cross_tenant_references import find_crossings
 from cluster.machine.splitting.reducers import found_cell, ineligible_tenants

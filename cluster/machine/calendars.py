@@ -14,10 +14,10 @@ from msgspec import Struct
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.column_validation import is_increasing, same_length
+from cluster.machine.base.dict_with_sorted_index import Search
 from cluster.machine.base.feature_levels import BASE_LEVEL
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.sorted_dict import Search
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict, Search, names_after
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.sorted_dict import Ordered, Search, names_after
 from cluster.machine.base.tenant_table_shares import Usage, prefix_owner
 from cluster.machine.command_results import DONE, Locked, Rejected, Result
 from cluster.schedule_timing_types import Count, Ms, key_bucket
@@ -124,7 +124,7 @@ class Locks(Rows[str, Lock]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._rows = self.by_name = Ordered[str, Lock]()
+        self._rows = self.by_name = PaginatedDict[str, Lock]()
         self._wanted: dict[str, dict[str, None]] = {}  # owner -> locks that it waits for
         self.usage = Usage()
 

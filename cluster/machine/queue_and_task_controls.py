@@ -18,10 +18,10 @@ from cluster.machine.access.tenant_task_names import (
     own_task,
     task_owner,
 )
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_5
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
@@ -89,7 +89,7 @@ class Controls(Rows[tuple[str, str], Control]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.queues, self.tasks = Ordered[str, Control](), Ordered[str, Control]()
+        self.queues, self.tasks = PaginatedDict[str, Control](), PaginatedDict[str, Control]()
         self.paused_queues: set[str] = set()
         self.paused_tasks: set[str] = set()
         self.paused_own: set[str] = set()  # the paused tasks that belong to a tenant

@@ -26,8 +26,8 @@ from cluster.machine.alerts.channels import Channels
 from cluster.machine.alerts.table import Alerts, Incidents
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import Audit, AuditShares
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.reducer_registry import AnyTable, counted
-from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.calendars import Calendars
 from cluster.machine.checkins import Checkins
 from cluster.machine.durable.child_call_table import Callers
@@ -52,7 +52,7 @@ from cluster.machine.limits.rate_limiters import Starts
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
-from cluster.machine.published_events import Events
+from cluster.machine.published_event_table import Events
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.run_option_and_workflow_tables import (
@@ -268,7 +268,7 @@ class Tables:
     def __init__(self) -> None:
         self.jobs = JobTable()
         self.specs: dict[JobSpec, SpecRow] = {}
-        self.queues = Ordered[str, QueueRow]()
+        self.queues = PaginatedDict[str, QueueRow]()
         self.task_names: dict[str, TaskRow] = {}
         # The queues without jobs, longest idle first. None below level 5.
         self.idle_queues: OrderedDict[str, None] | None = None

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import named
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
-from cluster.machine.base.sorted_dict import Ordered
 from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ class Declarations(NamedRows[Declaration]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.tasks = Ordered[str, str]()
+        self.tasks = PaginatedDict[str, str]()
         self.writes = 0
 
     def put(self, row: Any) -> None:

@@ -86,9 +86,9 @@ Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUN
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
 Jobs of one step at a time | | machine.workflows.advancing.OPEN_MAX
 Result that is passed to a later step | bytes | api.jobs.output_limits.PASSED_ON_BYTES_MAX
-Name of an event | characters | machine.published_events.NAME_CHARACTERS_MAX
+Name of an event | characters | machine.published_event_table.NAME_CHARACTERS_MAX
 Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
-Event names that are stored at a time | | machine.published_events.EVENTS_MAX
+Event names that are stored at a time | | machine.published_event_table.EVENTS_MAX
 
 ## Schedules and calendars
 Cron expression | characters | wire.parsing.cron.fields.EXPRESSION_CHARACTERS_MAX
@@ -102,7 +102,7 @@ Highest value of `keep_runs` | | wire.parsing.schedule_fields.KEEP_RUNS_MAX
 Remembered runs of all schedules together | | machine.schedules.runs_by_occurrence.RECORDS_MAX
 Highest `max_parallel` of a backfill | | wire.schedules.PARALLEL_MAX
 Runs in one backfill | | api.schedules.trigger_and_backfill.BACKFILL_RUNS_MAX
-Unfinished backfills of a schedule | | machine.schedules.backfills.OPEN_MAX
+Unfinished backfills of a schedule | | machine.schedules.start_and_stop_backfills.OPEN_MAX
 Days in a calendar | | wire.calendars.DAYS_MAX
 
 ## Locks, templates and secrets
@@ -134,7 +134,7 @@ Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
 Calendars | | machine.calendars.CALENDARS_MAX
 Templates | | machine.templates.Templates.rows_max
 Secrets | | machine.access.secrets.Secrets.rows_max
-Webhooks | | machine.hooks.Hooks.rows_max
+Webhooks | | machine.incoming_webhooks.Hooks.rows_max
 Event rules | | machine.event_rules.Rules.rows_max
 Check-ins | | machine.checkins.Checkins.rows_max
 Alerts | | machine.alerts.table.Alerts.rows_max

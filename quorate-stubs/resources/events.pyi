@@ -1,1 +1,1 @@
-from quorate.clients.resources.job_event_stream import *
+from quorate.clients.resources.job_progress_stream import *

@@ -1,1 +1,1 @@
-from quorate.clients.resources.finished_job_report import *
+from quorate.clients.resources.outcome_and_cost_report import *

@@ -134,7 +134,7 @@ async def run_add(client: Client, args: Namespace) -> Shown:
 
 
 async def run_remove(client: Client, args: Namespace) -> Shown:
-    """Runs `quorate calendars remove`."""
+    """Runs `quorate calendars remove`, which removes days from a calendar."""
     days = [_day(text) for text in args.days]
     view = await client.calendars.change(args.name, remove=days)
     return _days_of(view)

@@ -119,7 +119,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | Extension] = {
     "undo": Command("revert a bulk operation, such as a cancellation or a purge", "undo"),
     "report": Command(
         "report success rates, durations and worker time, by task or queue",
-        "cluster.finished_job_report",
+        "cluster.outcome_and_cost_report",
     ),
     "forecast": Command(
         "predict when queues will be empty and whether deadlines will be met", "cluster.forecast"

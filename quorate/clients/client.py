@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from .resources.clock import ClusterClock
     from .resources.debug import DebugBundles
     from .resources.event_rules import Rules
-    from .resources.finished_job_report import Reports
     from .resources.forecast import Forecasts
     from .resources.hooks import Hooks
     from .resources.limits import Limits
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
     from .resources.locks import Locks
     from .resources.mailbox_messages import Messages
     from .resources.members import Members
+    from .resources.outcome_and_cost_report import Reports
     from .resources.questions import Questions
     from .resources.queues import Queues, TaskNames
     from .resources.scaling import Scaling
@@ -65,7 +65,7 @@ _HOME = {
     "forecasts": "forecast",
     "messages": "mailbox_messages",
     "overload": "load_shedding",
-    "reports": "finished_job_report",
+    "reports": "outcome_and_cost_report",
     "rules": "event_rules",
     "task_names": "queues",
 }
@@ -248,7 +248,7 @@ class Client:
         Raises:
             NotCaughtUp: The switchover has not finished in time. The cluster continues it.
         """
-        from .region_failover import switch_over
+        from .switchover_and_failover import switch_over
 
         await on_loop()
         return await switch_over(self, region, timeout_seconds)
@@ -260,7 +260,7 @@ class Client:
         Raises:
             Conflict: The failover would be unsafe, for example because the primary still answers.
         """
-        from .region_failover import fail_over
+        from .switchover_and_failover import fail_over
 
         await on_loop()
         return await fail_over(self, region, force=force)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from ..wire.durable import Name
     from ..wire.mailboxes import SentMessage
     from .client import Client
-    from .resources.job_event_stream import JobEvent
+    from .resources.job_progress_stream import JobEvent
 else:
     Client = Any  # Lets the annotations of `Handle` be resolved at run time.
 

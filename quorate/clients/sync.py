@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from ..wire.durable import Name
     from ..wire.mailboxes import SentMessage
     from .client import Client
-    from .resources.job_event_stream import JobEvent
     from .resources.job_output_stream import Stream
+    from .resources.job_progress_stream import JobEvent
     from .resources.workflows import RerunAnswer, Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
 else:

@@ -9,7 +9,7 @@ from quorate.clients.durations import Duration
 from quorate.clients.job_request_builder import JobRequest, Priority, SubmitOptions
 from quorate.clients.resources.access import AuditEntry
 from quorate.clients.resources.calendars import Day, Days
-from quorate.clients.resources.job_event_stream import JobEvent
+from quorate.clients.resources.job_progress_stream import JobEvent
 from quorate.clients.resources.mailbox_messages import Address, Recipient
 from quorate.clients.resources.schedules import ScheduleSpec
 from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger, WorkflowScheduleOptions
@@ -29,7 +29,6 @@ from quorate.wire.cluster import MemberView
 from quorate.wire.durable import Name, SavedStep
 from quorate.wire.event_rules import RuleView
 from quorate.wire.events import SentEvent
-from quorate.wire.finished_job_report import By, Order, ReportAnswer, ReportRow, Span
 from quorate.wire.forecast import ForecastAnswer
 from quorate.wire.hooks import DeduplicateBy, HookView, Secret, Sender
 from quorate.wire.jobs import FailedSteps, JobView, LogEntry, TimelineEvent, Why
@@ -37,13 +36,14 @@ from quorate.wire.limits import LimitView
 from quorate.wire.load_shedding import OverloadView
 from quorate.wire.locks import LockView
 from quorate.wire.mailboxes import MailboxView, MessageView, SentMessage, StateView
+from quorate.wire.oidc_issuers import SignOn, SignOnView
+from quorate.wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.wire.questions import QuestionView
 from quorate.wire.queues import PurgedQueue, QueueView
 from quorate.wire.scaling import PoolView, ReleasedView
 from quorate.wire.schedules import Backfill, BackfillOrder, BackfillProgress, Forecast, RunDates, ScheduleChange, ScheduleDiff, ScheduleEvent, ScheduleResumed, ScheduleView
 from quorate.wire.secrets import SecretView
-from quorate.wire.sign_on import SignOn, SignOnView
 from quorate.wire.tasks import DeclareAnswer, TaskNameView
 from quorate.wire.templates import ActivatedTemplate, ComparedTemplates, FilledAnswer, TemplateContent, TemplateDiff, TemplateHistory, TemplateView
 from quorate.wire.tenants import Quotas, TenantView

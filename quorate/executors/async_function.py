@@ -27,7 +27,7 @@ class AsyncFunction(Executor):
         self._bind = signature.bind
         self._context = signature.context
         self.non_retryable = task.non_retryable
-        self.needs_own_task = False
+        self.waits = False
         is_simple = signature.context is None and _takes_value(self._function)
         self._decode_argument = signature.read_one if is_simple else None
         if tools.measures:

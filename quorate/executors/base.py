@@ -213,7 +213,7 @@ class Executor(ABC):
     # True for a plain function, which an interruption can hit between its effect and its return.
     is_plain = False
     # False until one of its jobs has awaited something. Until then its jobs share an asyncio task.
-    needs_own_task = True
+    waits = True
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS
     fallback_timeout_ms = 0  # For jobs that leave their time limit to the worker.

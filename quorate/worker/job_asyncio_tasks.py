@@ -97,7 +97,7 @@ class JobTasks(JobPort):
         while queue:
             run = queue.popleft()
             executor = run.definition.executor
-            if executor.needs_own_task:
+            if executor.waits:
                 self._run_in_own_task(run)
                 continue
             if queue and self._next_task is None:
@@ -110,7 +110,7 @@ class JobTasks(JobPort):
                 return  # No other attempt was queued. Later attempts get a new task.
             if successor is not self._next_task:
                 # The successor has started, so this attempt must have suspended.
-                executor.needs_own_task = True
+                executor.waits = True
                 return
             try:  # Ends the task if the job has changed it.
                 if time() > slice_end or task.has_job_state or variables != variables_before:

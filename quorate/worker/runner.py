@@ -55,11 +55,11 @@ WORKER_SOURCE_PATHS = (
 class Runner(JobTasks):
     """Manages the slots of one worker. It is the `Port` of every Context that it creates."""
 
-    def __init__(self, executors: Mapping[str, Executor], reports: ReportQueue, slots: int) -> None:
-        super().__init__(reports, self.release_slots)
+    def __init__(self, executors: Mapping[str, Executor], outbox: ReportQueue, slots: int) -> None:
+        super().__init__(outbox, self.release_slots)
         self.slots = slots
         self._renewal_tasks = set()
-        reports.stream_chunks.is_running = lambda key: key in self.running
+        outbox.stream_chunks.is_running = lambda key: key in self.running
         self._released_slots = 0
         self._next_stop_at = math.inf  # No timeout expires before this time.
         self._executors = executors
@@ -173,7 +173,7 @@ class Runner(JobTasks):
             logical,
         )
         running, unacknowledged = self._running, self._reports.held
-        launch = self._run_in_own_task if executor.needs_own_task else self._queue.append
+        launch = self._run_in_own_task if executor.waits else self._queue.append
         for key, payload, failure_count in zip(keys, payloads, failures):  # noqa: B905
             if key in running or key in unacknowledged:
                 self._reports.credit(1)

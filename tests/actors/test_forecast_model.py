@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.insight.forecast.model import (
+from cluster.insight.forecast.discrete_time_model import (
     ENDLESS,
     Answer,
     JobCohort,

@@ -16,7 +16,7 @@ from cluster.machine.commands import Command
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import PutRule
-from cluster.machine.hooks import PutHook
+from cluster.machine.incoming_webhooks import PutHook
 from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.machine.task_declarations import PutDeclaration
 from cluster.machine.templates import StoreTemplate

@@ -27,7 +27,7 @@ from conformance_site import ENCRYPTED, Caller, Site
 
 from cluster.actors.payloads import command_encryption
 from cluster.api.access import auth_middleware
-from cluster.machine.published_events import PublishEvent
+from cluster.machine.published_event_table import PublishEvent
 from tests import nightly
 
 NAME = "It names something, and the state machine has to compare it."

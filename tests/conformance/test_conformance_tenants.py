@@ -100,7 +100,9 @@ FILLED_BY: dict[str, list[Filling]] = {
         for route in ("POST /v1/jobs/{job_id}/messages", "POST /v1/messages")
     ],
     "events": [
-        Filling("POST /v1/events/{name}", _small("published_events", "EVENTS_MAX", "EVENTS_SHARE"))
+        Filling(
+            "POST /v1/events/{name}", _small("published_event_table", "EVENTS_MAX", "EVENTS_SHARE")
+        )
     ],
     "backlogs": [
         Filling(

@@ -14,7 +14,7 @@ from crash_rig import ROOT, Rig, revive, run_until_cut
 
 from chaos.sim.disk import Everything, Fate, MemoryStorage, Nothing, Whims
 from cluster.consensus import ConsensusStartError
-from cluster.consensus.log import records
+from cluster.consensus.log import binary_format
 from cluster.consensus.log.file_system_interface import make_folders
 from tests import nightly
 
@@ -166,16 +166,16 @@ def boundaries(rig: Rig, path: Path) -> list[int]:
     data = rig.storage.read(path)
     if path.suffix != ".seg":
         return list(range(0, len(data), 13))
-    header = records.SegmentHeader.decode(data)
+    header = binary_format.SegmentHeader.decode(data)
     assert header is not None
-    found = [0, 8, records.SEGMENT_HEADER.size - 1]
-    offset = records.SEGMENT_HEADER.size
-    while (batch := records.batch_at(memoryview(data), offset, header.nonce)) is not None:
+    found = [0, 8, binary_format.SEGMENT_HEADER.size - 1]
+    offset = binary_format.SEGMENT_HEADER.size
+    while (batch := binary_format.batch_at(memoryview(data), offset, header.nonce)) is not None:
         found += [offset, offset + 12]
-        position = offset + records.BATCH_HEADER.size
-        for _, _, _, payload in records.records_in(batch[1]):
+        position = offset + binary_format.BATCH_HEADER.size
+        for _, _, _, payload in binary_format.records_in(batch[1]):
             found.append(position)
-            position += records.RECORD.size + len(payload)
+            position += binary_format.RECORD.size + len(payload)
         offset = position
     return found
 

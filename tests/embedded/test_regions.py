@@ -38,8 +38,8 @@ from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.output_conditions import Condition
 from quorate import Client, QuorateError, SyncClient
 from quorate.cli import main
-from quorate.cli.cluster.region_failover import _resubmit
-from quorate.clients.region_failover import fail_over, switch_over
+from quorate.cli.cluster.standby_region import _resubmit
+from quorate.clients.switchover_and_failover import fail_over, switch_over
 from quorate.errors import Conflict
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port
@@ -534,7 +534,9 @@ async def test_a_lease_that_one_side_lacks_does_not_permit_a_failover(
         | {"regions": {"lease_seconds": None if region == unaware else 5.0}}
         for region in ("eu", "us")
     }
-    monkeypatch.setattr("quorate.clients.region_failover.node_views", AsyncMock(return_value=views))
+    monkeypatch.setattr(
+        "quorate.clients.switchover_and_failover.node_views", AsyncMock(return_value=views)
+    )
     with pytest.raises(Conflict, match="the primary still answers"):
         await fail_over(Mock(), "us")
 

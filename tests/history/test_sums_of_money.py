@@ -9,13 +9,13 @@ from history_rig import ended, job
 from test_totals import NOW_MS
 
 from cluster.api.access.principals import ANYBODY
-from cluster.api.nodes.finished_job_report import ReportQuery, _notes, _rows, _visible_totals
+from cluster.api.nodes.outcome_and_cost_report import ReportQuery, _notes, _rows, _visible_totals
 from cluster.history import FinishedJob, hourly_and_daily_totals
 from cluster.history.chunks.merging import Merger
 from cluster.history.hourly_and_daily_totals import DAY_MS, Key, Total
 from cluster.history.sqlite_store import Store
 from cluster.machine.workers.attempt_cost import rate_of
-from quorate.wire.finished_job_report import By
+from quorate.wire.outcome_and_cost_report import By
 
 TENANTS = ("red", "blue")
 

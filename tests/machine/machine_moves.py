@@ -51,7 +51,7 @@ from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutChe
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.feature_level_support import LEVEL_7
-from cluster.machine.hooks import DeleteHook, Hook, PutHook
+from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import CorrectCost, ExpireOfRelease

@@ -10,7 +10,7 @@ from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
-from cluster.machine.published_events import MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (

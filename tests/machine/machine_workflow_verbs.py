@@ -8,7 +8,7 @@ from cluster.machine.commands import CompleteJobs, RegisterWorker
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import AssignNext, Callback
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workflows.commands import (
     ITEM,

@@ -23,7 +23,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_6, LEVEL_
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate, SetLimit
 from cluster.machine.locks import AcquireLock, ReleaseLock, SizeLock
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State

@@ -9,7 +9,7 @@ import pytest
 from machine_replicas import book, dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, published_events, snapshot
+from cluster.machine import invariants, published_event_table, snapshot
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected
@@ -17,7 +17,7 @@ from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Close, Wait
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
-from cluster.machine.published_events import PublishEvent, SendEvent
+from cluster.machine.published_event_table import PublishEvent, SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
@@ -143,8 +143,8 @@ def test_a_flood_of_one_tenant_takes_nothing_from_another(cluster: Cluster) -> N
 def test_each_tenant_has_a_share_of_the_last_events(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(published_events, "EVENTS_MAX", 5)
-    monkeypatch.setattr(published_events, "EVENTS_SHARE", 2)
+    monkeypatch.setattr(published_event_table, "EVENTS_MAX", 5)
+    monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 2)
     for prefix, accepted in (("red.", 5), ("blue.", 2), ("made.", 2), ("up.", 0), ("", 0)):
         answers = [cluster.send(f"{prefix}e{n}") for n in range(6)]
         assert answers[accepted:] == [Rejected.FULL] * (6 - accepted)

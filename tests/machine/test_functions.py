@@ -32,7 +32,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_suspect
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_IN_STRICT_ORDER
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job

@@ -51,7 +51,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
-from cluster.machine.hooks import DeleteHook, Hook, PutHook
+from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import CorrectCost, ExpireOfRelease, HoldJobs, Remade, RemakeJobs
@@ -71,7 +71,7 @@ from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.mailboxes.resource_type import SendMessage
-from cluster.machine.published_events import MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.schedules.commands import (
     CancelBackfill,
     FireDatedSchedule,

@@ -20,8 +20,8 @@ from cluster.machine.command_results import NONE_REFUSED, Settled
 from cluster.machine.commands import encode_batch
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.storage import blocks, bulk_fast_paths, slices, starting
-from cluster.machine.jobs.storage.paged_dict import PAGE_BITS
+from cluster.machine.jobs.storage import attempt_start, blocks, bulk_fast_paths, slices
+from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS
 from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -63,7 +63,7 @@ def test_any_commands_do_the_same_to_jobs_that_nobody_looked_at(
 ) -> None:
     monkeypatch.setattr(blocks, "BLOCK_JOBS_MIN", 1)
     monkeypatch.setattr(bulk_fast_paths, "BULK_JOBS_MIN", 1)
-    monkeypatch.setattr(starting, "SHARE_JOBS_MIN", 1)
+    monkeypatch.setattr(attempt_start, "SHARE_JOBS_MIN", 1)
     state, model = State(), State()
     tell = _both(monkeypatch, 1, state, model)
     for step, moves in script:

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from cluster.machine.base import sorted_dict
-from cluster.machine.base.sorted_dict import Ordered, Search, names_after
+from cluster.machine.base import dict_with_sorted_index
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict, Search, names_after
 from tests import nightly
 
 
@@ -24,10 +24,10 @@ def run(search: Search[Any], between: Any = lambda: None) -> Any:
 @pytest.mark.parametrize("seed", nightly.first(2, range(20)))
 def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """While others change the tables, also between the steps of a search."""
-    monkeypatch.setattr(sorted_dict, "ITEMS_PER_YIELD", 5)
-    monkeypatch.setattr(sorted_dict, "PENDING_MIN", 10)
+    monkeypatch.setattr(dict_with_sorted_index, "ITEMS_PER_YIELD", 5)
+    monkeypatch.setattr(dict_with_sorted_index, "PENDING_MIN", 10)
     rng = random.Random(seed)
-    tables = [Ordered[str, int](), Ordered[str, int]()]
+    tables = [PaginatedDict[str, int](), PaginatedDict[str, int]()]
 
     def name() -> str:
         return rng.choice(("a", "b.", "b.c", "")) + str(rng.randrange(60))
@@ -54,7 +54,7 @@ def test_pages_are_those_of_a_sorted_list(seed: int, monkeypatch: pytest.MonkeyP
 
 def test_a_page_costs_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """Once somebody has asked for one nobody looks at all rows again."""
-    table = Ordered[str, int]()
+    table = PaginatedDict[str, int]()
     for n in range(5_000):
         table[f"n{n:04}"] = n
     assert run(names_after([table], "", 2)) == ["n0000", "n0001"]
@@ -67,9 +67,9 @@ def test_a_page_costs_its_rows(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_changes_are_not_noted_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    table = Ordered[str, int]()
+    table = PaginatedDict[str, int]()
     run(names_after([table], "", 2))
-    for n in range(3 * sorted_dict.PENDING_MIN):
+    for n in range(3 * dict_with_sorted_index.PENDING_MIN):
         table[str(n)] = n
         del table[str(n)]
     assert table._pending is None

@@ -10,8 +10,8 @@ from cluster.machine.apply import apply
 from cluster.machine.command_results import NONE_REFUSED
 from cluster.machine.commands import AssignJobs, CompleteJobs
 from cluster.machine.invariants import check
-from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Pages
 from cluster.machine.jobs.storage.rows import Job, QueueRow, SpecRow
+from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS, Pages
 
 PAGE = 1 << PAGE_BITS
 KIND = SpecRow(replay.SPEC, QueueRow("default"), ("default", "noop"))

@@ -27,7 +27,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

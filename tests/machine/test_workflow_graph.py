@@ -17,7 +17,7 @@ from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows import advancing, event_delivery

@@ -12,7 +12,7 @@ from test_workflows import raised, tell
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.jobs import lifecycle
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (

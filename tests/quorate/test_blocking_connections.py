@@ -231,7 +231,7 @@ def test_many_waiting_threads_get_their_own_answers(
 def test_resources_use_asyncio_only_on_a_loop() -> None:
     """A blocking call has no event loop until it awaits `on_loop()`."""
     # Locks and streams use `LoopThread.run`.
-    only_on_a_loop = {"locks.py", "job_event_stream.py"}
+    only_on_a_loop = {"locks.py", "job_progress_stream.py"}
     uses_loop = re.compile(r"asyncio\.[a-z]|\.session\(\)")
     for file in (ROOT / "quorate" / "clients" / "resources").glob("*.py"):
         text = file.read_text(encoding="utf-8")

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorate import Context, NotFound, Scheduler, Worker
-from quorate.clients.resources.job_event_stream import _Deduplicator
+from quorate.clients.resources.job_progress_stream import _Deduplicator
 from quorate.testing import local_node
 from quorate.wire.parsing.log_tail_diff import added
 

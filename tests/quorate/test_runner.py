@@ -93,7 +93,7 @@ async def test_jobs_that_wait_have_tasks_of_their_own_and_do_not_hold_up_each_ot
     assert len(await slots.results()) == 50
     # The last one did not wait, but had its task already.
     assert len(tasks) == 50
-    assert slots.executors["waits"].needs_own_task
+    assert slots.executors["waits"].waits
 
 
 async def test_a_job_that_waits_now_and_then_holds_up_nobody(app: Scheduler) -> None:

@@ -163,8 +163,8 @@ def _is_choice(hint: object) -> bool:
 
 def test_type_checkers_find_the_names_that_a_module_gives_to_types() -> None:
     assert (
-        make_sync_types.Source("quorate.wire.finished_job_report").home["By"]
-        == "quorate.wire.finished_job_report"
+        make_sync_types.Source("quorate.wire.outcome_and_cost_report").home["By"]
+        == "quorate.wire.outcome_and_cost_report"
     )
 
 

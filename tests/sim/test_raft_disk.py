@@ -6,14 +6,17 @@ from pathlib import Path
 
 from chaos.sim.disk import MemoryStorage
 from chaos.sim.raft.durable_log import DurableLog, needed_bytes
-from cluster.consensus.log import records
+from cluster.consensus.log import binary_format
 from cluster.consensus.log.file_system_interface import make_folders, sync_path
 from cluster.consensus.log.recovery import Recovered, read_journal
 from cluster.consensus.log.segments import Batch, SegmentFiles
 
 FOLDER = Path("/n1/journal")
 CLUSTER = b"c" * 16
-OPENING = [b"".join(records.hard_state(0, None)), *records.record(records.BASE, 1, 0)]
+OPENING = [
+    b"".join(binary_format.hard_state(0, None)),
+    *binary_format.record(binary_format.BASE, 1, 0),
+]
 
 
 def journal(storage: MemoryStorage, *, fsync: bool = True) -> SegmentFiles:
@@ -29,13 +32,13 @@ def batch(*parts: list[bytes]) -> Batch:
 
 
 def entry(index: int, term: int) -> list[bytes]:
-    return records.record(records.ENTRY, index, term, b"\x00work")
+    return binary_format.record(binary_format.ENTRY, index, term, b"\x00work")
 
 
 def test_a_platter_begins_with_what_is_durable_only() -> None:
     storage = MemoryStorage()
     files = journal(storage)
-    files.append(batch(records.hard_state(3, "n2"), entry(2, 3)))
+    files.append(batch(binary_format.hard_state(3, "n2"), entry(2, 3)))
     files.sync()
     files.append(batch(entry(3, 3)))
     files.write()
@@ -48,10 +51,10 @@ def test_a_platter_follows_cuts_and_resets() -> None:
     storage = MemoryStorage()
     journal(storage)
     durable_log = DurableLog(storage, FOLDER, CLUSTER)
-    durable_log.synced([*entry(2, 1), *entry(3, 1), *records.hard_state(2, None)])
-    durable_log.synced([*records.record(records.TRUNCATE, 3, 1), *entry(3, 2)])
+    durable_log.synced([*entry(2, 1), *entry(3, 1), *binary_format.hard_state(2, None)])
+    durable_log.synced([*binary_format.record(binary_format.TRUNCATE, 3, 1), *entry(3, 2)])
     assert (durable_log.terms, durable_log.term) == ([0, 1, 2], 2)
-    durable_log.synced([*records.record(records.RESET, 9, 2), *entry(10, 2)])
+    durable_log.synced([*binary_format.record(binary_format.RESET, 9, 2), *entry(10, 2)])
     assert (durable_log.first, durable_log.last, durable_log.term_at(9)) == (9, 10, 2)
 
 
@@ -69,7 +72,7 @@ def test_damage_is_done_only_where_it_must_be_noticed() -> None:
     storage = MemoryStorage()
     files = journal(storage)
     for index in (2, 3):
-        files.append(batch(records.hard_state(1, None), entry(index, 1)))
+        files.append(batch(binary_format.hard_state(1, None), entry(index, 1)))
         files.sync()
     path = FOLDER / "0000000000000001.seg"
     for position in needed_bytes(storage, path):

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cluster.consensus import ConsensusStartError
-from cluster.consensus.log import records
+from cluster.consensus.log import binary_format
 from cluster.consensus.log.recovery import SUFFIX, read_journal
 
 if TYPE_CHECKING:
@@ -49,29 +49,29 @@ class DurableLog:
         for path in self._storage.files():
             if path.suffix == SUFFIX and self._storage.unsynced_bytes(path):
                 return
-        for kind, a, b, payload in records.records_in(memoryview(b"".join(parts))):
+        for kind, a, b, payload in binary_format.records_in(memoryview(b"".join(parts))):
             self._replay(kind, a, b, payload)
 
     def _replay(self, kind: int, a: int, b: int, payload: bytes) -> None:
-        if kind == records.ENTRY:
+        if kind == binary_format.ENTRY:
             self.terms.append(b)
-        elif kind == records.HARD_STATE:
+        elif kind == binary_format.HARD_STATE:
             self.term, self.vote = a, payload.decode()
-        elif kind == records.TRUNCATE and a > self.first:
+        elif kind == binary_format.TRUNCATE and a > self.first:
             del self.terms[a - self.first :]
-        elif kind in (records.TRUNCATE, records.RESET):
-            self.first, self.terms = (a - 1 if kind == records.TRUNCATE else a), [b]
+        elif kind in (binary_format.TRUNCATE, binary_format.RESET):
+            self.first, self.terms = (a - 1 if kind == binary_format.TRUNCATE else a), [b]
 
 
 def needed_bytes(storage: MemoryStorage, path: Path) -> range:
     """Where damage must be noticed. Of the journal's newest file: what an intact batch follows, as
     a damaged end may be what power loss has torn."""
     data = storage.read(path)
-    header = records.SegmentHeader.decode(data)
+    header = binary_format.SegmentHeader.decode(data)
     if path.suffix != SUFFIX or header is None:
         return range(len(data))
-    begin, end = 0, records.SEGMENT_HEADER.size
-    while (batch := records.batch_at(memoryview(data), end, header.nonce)) is not None:
-        begin, end = end, end + records.BATCH_HEADER.size + len(batch[1])
+    begin, end = 0, binary_format.SEGMENT_HEADER.size
+    while (batch := binary_format.batch_at(memoryview(data), end, header.nonce)) is not None:
+        begin, end = end, end + binary_format.BATCH_HEADER.size + len(batch[1])
     newest = max(name for name in storage.files() if name.suffix == SUFFIX)
     return range(begin if path == newest else end)

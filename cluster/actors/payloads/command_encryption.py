@@ -41,7 +41,7 @@ from cluster.machine.durable.step_journal import (
     Reply,
 )
 from cluster.machine.event_rules import Rule
-from cluster.machine.hooks import Hook
+from cluster.machine.incoming_webhooks import Hook
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ChangeJob, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryFunctions

@@ -35,7 +35,7 @@ from cluster.machine.access import views
 from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn, SignOnName
 from cluster.machine.command_results import Rejected
-from quorate.wire import sign_on as wire
+from quorate.wire import oidc_issuers as wire
 from quorate.wire.api_keys import FurtherKey, LoginRequest
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 

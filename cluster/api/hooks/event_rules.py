@@ -48,7 +48,7 @@ from cluster.api.pagination import NamesQuery, named_row, page_of_rows
 from cluster.machine.access import views as access_views
 from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule, rules
-from cluster.machine.published_events import Event
+from cluster.machine.published_event_table import Event
 from cluster.machine.workflows.output_conditions import Condition, unmet
 from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView

@@ -27,7 +27,7 @@ from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
 from cluster.machine.event_rules import Rule
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.hooks import Hook
+from cluster.machine.incoming_webhooks import Hook
 from cluster.machine.workflows.output_conditions import value_at
 from quorate.wire.hooks import DeduplicateBy
 from quorate.wire.jobs import JobRequest

@@ -65,7 +65,13 @@ from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import RetryJobs
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.hooks import SECRET_CHARACTERS_MAX, DeleteHook, Hook, PutHook, hooks
+from cluster.machine.incoming_webhooks import (
+    SECRET_CHARACTERS_MAX,
+    DeleteHook,
+    Hook,
+    PutHook,
+    hooks,
+)
 from cluster.machine.jobs import lifecycle
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView

@@ -11,7 +11,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError, refusal
-from cluster.machine.base.sorted_dict import Search
+from cluster.machine.base.dict_with_sorted_index import Search
 from cluster.machine.command_results import Rejected
 from cluster.machine.templates import Template, Templates, TemplateVersion, templates
 

@@ -26,13 +26,13 @@ from cluster.api.jobs.write_route_helpers import (
     RequestKey,
     request_key,
 )
-from cluster.machine import published_events
+from cluster.machine import published_event_table
 from cluster.machine.base.tenant_table_shares import full_text
 from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.workflows.event_delivery import answered_before, has_room
 from quorate.wire import events as wire
 from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
@@ -135,11 +135,17 @@ def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
         return refusal(rejected, about=SendEvent(name, b"", 0))
     if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
         text = full_text(
-            "event names", published_events.EVENTS_MAX, published_events.EVENTS_SHARE, SHORTER_TTL
+            "event names",
+            published_event_table.EVENTS_MAX,
+            published_event_table.EVENTS_SHARE,
+            SHORTER_TTL,
         )
     elif rejected is Rejected.FULL:
         text = full_text(
-            "bytes of events", published_events.BYTES_MAX, published_events.BYTES_SHARE, SHORTER_TTL
+            "bytes of events",
+            published_event_table.BYTES_MAX,
+            published_event_table.BYTES_SHARE,
+            SHORTER_TTL,
         )
     elif rejected is Rejected.BACKLOGS_FULL:
         things = "bytes of events that durable functions have yet to receive"

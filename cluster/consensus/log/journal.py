@@ -21,7 +21,7 @@ from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.safety_guards import ALL_ON, Guards
 from cluster.scratch_files import Scratch, Spilled
 
-from . import records
+from . import binary_format
 from .disk_writer_thread import Disk
 from .recovery import Entry, Recovered
 from .segments import Batch
@@ -58,7 +58,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         # Index of the first state machine command. Earlier entries may be of another incarnation.
         self._first_command = 0
         self._term, self._vote = found.term, found.vote
-        self._hard_state = b"".join(records.hard_state(found.term, found.vote))
+        self._hard_state = b"".join(binary_format.hard_state(found.term, found.vote))
         self._disk: Disk | None = None
         self._roster: Roster | None = None
         self._parts: list[bytes] = []
@@ -139,8 +139,8 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 f"internal error in the Raft journal: entry {idx} (term {term}) does not follow "
                 f"{end}"
             )
-        self._record(records.record(records.ENTRY, idx, term, command))
-        self.grown_bytes += len(command) + records.RECORD.size
+        self._record(binary_format.record(binary_format.ENTRY, idx, term, command))
+        self.grown_bytes += len(command) + binary_format.RECORD.size
         self._log.append((command, idx, term))
         self.last_index, self.last_term = idx, term
         self.log_bytes += len(command)
@@ -164,7 +164,9 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             raise FatalError(
                 f"internal error in the Raft journal: the log must not be cut at its base ({first})"
             )
-        self._record(records.record(records.TRUNCATE, first, self._log[entryFrom - 1][2]))
+        self._record(
+            binary_format.record(binary_format.TRUNCATE, first, self._log[entryFrom - 1][2])
+        )
         self.log_bytes -= sum(len(entry[0]) for entry in self._log[entryFrom:])
         del self._log[entryFrom:]
         self._spilled_index = min(self._spilled_index, first - 1)
@@ -181,7 +183,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 f"internal error in the Raft journal: the term must not go back from {self._term} "
                 f"to {term}"
             )
-        parts = records.hard_state(term, votedForNodeId)
+        parts = binary_format.hard_state(term, votedForNodeId)
         if self._keeps_hard_state:
             self._record(parts)
         self._term, self._vote, self._hard_state = term, votedForNodeId, b"".join(parts)
@@ -189,7 +191,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     def reset(self, index: int, term: int) -> None:
         """Discard the whole log, because an installed snapshot replaces it."""
-        self._record(records.record(records.RESET, index, term))
+        self._record(binary_format.record(binary_format.RESET, index, term))
         self._log = [(NO_OP, index, term)]
         self.last_index, self.last_term = index, term
         self.log_bytes = self.grown_bytes = self._spilled_index = 0
@@ -357,7 +359,10 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     def segment_preamble(self) -> list[bytes]:
         """Return the records that a new segment starts with: term, vote and the log's current
         end."""
-        return [self._hard_state, *records.record(records.BASE, self.last_index, self.last_term)]
+        return [
+            self._hard_state,
+            *binary_format.record(binary_format.BASE, self.last_index, self.last_term),
+        ]
 
     def _forget_durable_from(self, first: int) -> None:
         """Lower the durable index after a truncation. Otherwise an earlier write of a removed entry

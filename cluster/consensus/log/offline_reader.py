@@ -16,7 +16,7 @@ from cluster.consensus.snapshots.file import SnapshotFile, read_copy
 from cluster.consensus.snapshots.store import SnapshotStore
 from quorate.wire.self_cleaning_temp_folders import OwnFolder
 
-from . import records
+from . import binary_format
 from .compacted_log_archive import (
     FIRST_INDEX,
     FOLDER,
@@ -125,12 +125,12 @@ def _read_copy(journal: Path, cluster: bytes) -> Recovered:
 
 
 def _complete_batches(data: bytes) -> bytes:
-    header = records.SegmentHeader.decode(data)
+    header = binary_format.SegmentHeader.decode(data)
     if header is None:
         return data  # `read_journal` reports the damage.
-    view, end = memoryview(data), records.SEGMENT_HEADER.size
-    while (batch := records.batch_at(view, end, header.nonce)) is not None:
-        end += records.BATCH_HEADER.size + len(batch[1])
+    view, end = memoryview(data), binary_format.SEGMENT_HEADER.size
+    while (batch := binary_format.batch_at(view, end, header.nonce)) is not None:
+        end += binary_format.BATCH_HEADER.size + len(batch[1])
     return data[:end]
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.safety_guards import ALL_ON, Guards
 
-from . import records
+from . import binary_format
 from .durable_position_file import COMMITTED, read_mark
 from .file_system_interface import Open, Storage
 
@@ -133,7 +133,7 @@ def read_segment(
     found: Recovered, path: Path, data: bytes, cluster: bytes, *, is_last: bool, checked: bool
 ) -> None:
     """Replay one segment file into `found`. Raises ConsensusStartError."""
-    header = records.SegmentHeader.decode(data)
+    header = binary_format.SegmentHeader.decode(data)
     if header is None:  # the file gets its name after its header and first batch are durable
         raise corrupt(path, 0, "the header of the journal segment is damaged")
     if header.cluster != cluster:
@@ -144,9 +144,9 @@ def read_segment(
         raise corrupt(path, 0, f"the preceding journal segment {found.next_segment} is missing")
     segment = Segment(path, header.sequence, found.last_index, 0)
     offset = segment.size = _read_batches(found, segment, data, header.nonce, checked=checked)
-    if records.any_batch_after(data, offset, header.nonce) is not None:
+    if binary_format.any_batch_after(data, offset, header.nonce) is not None:
         raise corrupt(path, offset, "damaged data is followed by intact data")
-    if offset == records.SEGMENT_HEADER.size:
+    if offset == binary_format.SEGMENT_HEADER.size:
         raise corrupt(path, offset, "the first batch of the journal segment is damaged")
     # Unreadable bytes at the end may have been a batch. The next segment's first batch number
     # detects that, and for the last segment the durability mark does.
@@ -160,17 +160,17 @@ def _read_batches(
     found: Recovered, segment: Segment, data: bytes, nonce: bytes, *, checked: bool
 ) -> int:
     view = memoryview(data)
-    offset = records.SEGMENT_HEADER.size
+    offset = binary_format.SEGMENT_HEADER.size
     is_first = True
-    while (batch := records.batch_at(view, offset, nonce, checked=checked)) is not None:
+    while (batch := binary_format.batch_at(view, offset, nonce, checked=checked)) is not None:
         sequence, body = batch
         if (found.segments or not is_first) and sequence != found.next_batch:
             raise corrupt(
                 segment.path, offset, f"the journal's batch {found.next_batch} is missing"
             )
         try:
-            for kind, a, b, payload in records.records_in(body):
-                if is_first and kind == records.BASE:
+            for kind, a, b, payload in binary_format.records_in(body):
+                if is_first and kind == binary_format.BASE:
                     _begin_segment(found, segment, a, b)
                 else:
                     _replay(found, kind, a, b, payload)
@@ -178,12 +178,12 @@ def _read_batches(
             raise corrupt(segment.path, offset, str(error)) from error
         found.next_batch = sequence + 1
         is_first = False
-        offset += records.BATCH_HEADER.size + len(body)
+        offset += binary_format.BATCH_HEADER.size + len(body)
     return offset
 
 
 def _replay(found: Recovered, kind: int, a: int, b: int, payload: bytes) -> None:
-    if kind == records.ENTRY:
+    if kind == binary_format.ENTRY:
         if a != found.last_index + 1 or b < found.last_term:
             raise ValueError(
                 f"the journal's entry {a} of term {b} does not follow entry {found.last_index} "
@@ -191,13 +191,13 @@ def _replay(found: Recovered, kind: int, a: int, b: int, payload: bytes) -> None
                 "not decrease)"
             )
         found.entries.append((payload, a, b))
-    elif kind == records.HARD_STATE:
+    elif kind == binary_format.HARD_STATE:
         if a < found.term:
             raise ValueError(f"the Raft term goes back from {found.term} to {a}")
         found.term, found.vote = a, (payload.decode() if b else None)
-    elif kind == records.TRUNCATE:
+    elif kind == binary_format.TRUNCATE:
         _truncate(found, a, b)
-    elif kind == records.RESET:
+    elif kind == binary_format.RESET:
         found.entries.clear()
         found.base_index, found.base_term = a, b
     else:

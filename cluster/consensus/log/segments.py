@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cluster.consensus.pysyncobj_patches import token
 
-from . import records
+from . import binary_format
 from .compacted_log_archive import LogArchive
 from .durable_position_file import DurableMark
 from .file_system_interface import Open, Storage, is_full
@@ -95,10 +95,10 @@ class SegmentFiles:
         """Writes what was gathered as one frame, without syncing; may roll to a new file first."""
         if not self._parts:
             return
-        size = records.BATCH_HEADER.size + sum(map(len, self._parts))
+        size = binary_format.BATCH_HEADER.size + sum(map(len, self._parts))
         if self._descriptor < 0 or self._size + size > self._segment_bytes:
             self._make_room(size)
-        frame = records.frame_batch(self._nonce, self._next_batch, self._parts)
+        frame = binary_format.frame_batch(self._nonce, self._next_batch, self._parts)
         try:
             self._storage.write_at(self._descriptor, frame, self._size)
         except OSError as error:
@@ -217,8 +217,8 @@ class SegmentFiles:
             self._storage.sync_data(self._descriptor)
         sequence, nonce = self._next_segment, token(8)
         path = self._folder / f"{sequence:016d}{SUFFIX}"
-        header = records.SegmentHeader(sequence, nonce, self._cluster).encode()
-        frame = records.frame_batch(nonce, self._next_batch, self._opening)
+        header = binary_format.SegmentHeader(sequence, nonce, self._cluster).encode()
+        frame = binary_format.frame_batch(nonce, self._next_batch, self._opening)
         try:
             self._storage.write_at(self._spare, [header, *frame], 0)
             self._sync(self._spare)
@@ -230,7 +230,7 @@ class SegmentFiles:
             self._storage.sync_folder(self._folder)
         self._finish_file()
         self._descriptor, self._spare, self._nonce = self._spare, -1, nonce
-        base_index = records.RECORD.unpack_from(self._opening[-1])[1]
+        base_index = binary_format.RECORD.unpack_from(self._opening[-1])[1]
         self._opening_end = len(header) + sum(map(len, frame))
         self._segments.append(Segment(path, sequence, base_index, self._opening_end))
         self._next_segment += 1

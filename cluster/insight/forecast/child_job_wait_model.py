@@ -21,9 +21,9 @@ from cluster.insight.forecast.child_job_discovery import (
     parent_id_of,
 )
 from cluster.insight.forecast.dependency_graph import PARTS_MAX, Parts, TrackedRun
+from cluster.insight.forecast.discrete_time_model import Part
 from cluster.insight.forecast.excluded_queues_and_tasks import LeftOut, leaves_out
 from cluster.insight.forecast.job_classification import JobKinds
-from cluster.insight.forecast.model import Part
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.tables import Job

@@ -12,8 +12,8 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
+from cluster.insight.forecast.discrete_time_model import ENDLESS, Part
 from cluster.insight.forecast.job_classification import JobKinds
-from cluster.insight.forecast.model import ENDLESS, Part
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State

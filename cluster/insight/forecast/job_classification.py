@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
+from cluster.insight.forecast.discrete_time_model import ENDLESS, Kind, Limit, Share
 from cluster.insight.forecast.historical_job_statistics import (
     SAMPLES,
     RunStatistics,
     TaskStatistics,
 )
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart, KeyGroups, lock
-from cluster.insight.forecast.model import ENDLESS, Kind, Limit, Share
 from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
 from cluster.machine.jobs.keys.limit_key_table import Asks

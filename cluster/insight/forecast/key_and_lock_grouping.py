@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from cluster.insight.forecast.model import ENDLESS
+from cluster.insight.forecast.discrete_time_model import ENDLESS
 from cluster.machine.jobs.assignment_limit_checks import key_demands
 from cluster.machine.jobs.keys.limit_key_table import Asks
 from cluster.machine.limits.table import MS_NS, Limit, Subject

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from cluster.insight.forecast.child_job_wait_model import IF_IT_WAITS, UNLINKED_CHILDREN
 from cluster.insight.forecast.dependency_graph import TrackedRun
-from cluster.insight.forecast.model import Answer, ModelInput, QueueProjection, run
+from cluster.insight.forecast.discrete_time_model import Answer, ModelInput, QueueProjection, run
 from cluster.insight.forecast.simulation_input import ForecastInput
 
 SEARCH_S = 2.0  # CPU time limit of the search for more slots

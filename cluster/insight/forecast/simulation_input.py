@@ -17,11 +17,11 @@ from cluster.insight.forecast.arrival_prediction import HOUR, STEP_MS, Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces
 from cluster.insight.forecast.child_job_wait_model import ChildWaits
 from cluster.insight.forecast.dependency_graph import Parts, TrackedRun
+from cluster.insight.forecast.discrete_time_model import JobCohort, ModelInput, Running
 from cluster.insight.forecast.excluded_queues_and_tasks import leaves_out
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.insight.forecast.key_and_lock_grouping import PLAIN, Apart
-from cluster.insight.forecast.model import JobCohort, ModelInput, Running
 from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow

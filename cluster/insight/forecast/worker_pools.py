@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS
 from cluster.history.worker_counts import Queues, WorkerCount
-from cluster.insight.forecast.model import Pool
+from cluster.insight.forecast.discrete_time_model import Pool
 from cluster.insight.scaling.recommendation_service import names_of
 from cluster.insight.scaling.worker_pools import LabelledPools
 from cluster.machine.queue_and_task_controls import QueueSet

@@ -18,7 +18,7 @@ from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
-from quorate.wire.sign_on import GRANTS_MAX
+from quorate.wire.oidc_issuers import GRANTS_MAX
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -11,7 +11,7 @@ from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import AuditShares
-from cluster.machine.base.sorted_dict import ITEMS_PER_YIELD, Search
+from cluster.machine.base.dict_with_sorted_index import ITEMS_PER_YIELD, Search
 from cluster.machine.state import State
 
 

@@ -7,7 +7,7 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.machine.base.sorted_dict import ITEMS_PER_YIELD, Search, names_after, settle
+from cluster.machine.base.dict_with_sorted_index import ITEMS_PER_YIELD, Search, names_after, settle
 from cluster.machine.limits.table import Subject
 from cluster.machine.task_declarations import declarations
 

@@ -11,7 +11,7 @@ from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import due_now
-from cluster.machine.published_events import Event
+from cluster.machine.published_event_table import Event
 from cluster.machine.state import State
 
 DELIVERED_AT_ONCE = 500

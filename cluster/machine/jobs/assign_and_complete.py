@@ -20,8 +20,8 @@ from cluster.machine.jobs.ending.side_data_for_history import needs_lookup, take
 from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.attempt_start import start_attempts
 from cluster.machine.jobs.storage.running_jobs import CompletionSummary
-from cluster.machine.jobs.storage.starting import start_attempts
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.state import State
 from cluster.machine.tables import Job

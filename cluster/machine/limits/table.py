@@ -17,10 +17,10 @@ from msgspec import Meta, Struct, to_builtins
 from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import OF_TENANT, all_tasks, audited_name, task_owner
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12
 from cluster.machine.base.reducer_registry import Rows, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.sorted_dict import Ordered
 from cluster.machine.base.tenant_table_shares import Usage, full_text, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import COUNT_MAX, Count, Ms
@@ -225,9 +225,9 @@ class Limits(Rows[Subject, Limit]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._rows = self.by_subject = Ordered[Subject, Limit]()
-        self.queues = Ordered[str, Limit]()
-        self.tasks = Ordered[str, Limit]()
+        self._rows = self.by_subject = PaginatedDict[Subject, Limit]()
+        self.queues = PaginatedDict[str, Limit]()
+        self.tasks = PaginatedDict[str, Limit]()
         self.tenants: dict[str, Limit] = {}
         self.keys: Counter[str] = Counter()  # the number of limits on each key
         self.own_tasks: dict[str, Limit] = {}  # limits on tasks of one tenant

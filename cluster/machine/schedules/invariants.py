@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.feature_level_support import LEVEL_6
-from cluster.machine.schedules.backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.schedules.definition_reducers import MANUAL_MAX
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up
 from cluster.machine.schedules.overlap import BUFFERED_MAX, LATE_MAX, has_room, next_in_line
 from cluster.machine.schedules.recent_history import EVENTS_MAX, OUTCOMES_MAX, outcomes
 from cluster.machine.schedules.run_outcome_tracking import nominal_of
+from cluster.machine.schedules.start_and_stop_backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow, Waiting
 

@@ -94,7 +94,11 @@ RESOURCE_TYPE = ResourceType(
         StopBackfill: "stop backfill",
         CancelBackfill: "cancel backfill",
     },
-    reducers=("schedules.backfills", "schedules.definition_reducers", "schedules.fire_and_replan"),
+    reducers=(
+        "schedules.start_and_stop_backfills",
+        "schedules.definition_reducers",
+        "schedules.fire_and_replan",
+    ),
     audit_view=_audit_view,
     of_tenants=("schedule",),
     refusals={

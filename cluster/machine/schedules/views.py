@@ -7,8 +7,8 @@ from itertools import islice
 
 from msgspec import Struct
 
+from cluster.machine.base.dict_with_sorted_index import Search
 from cluster.machine.base.pagination import first_by
-from cluster.machine.base.sorted_dict import Search
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.queue_and_task_controls import QueueSet

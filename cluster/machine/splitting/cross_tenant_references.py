@@ -16,7 +16,7 @@ from cluster.machine.base.tenant_table_shares import prefix_owner
 from cluster.machine.base.yielding_generators import Steps
 from cluster.machine.durable.questions import Questions
 from cluster.machine.event_rules import Rules
-from cluster.machine.hooks import Hooks
+from cluster.machine.incoming_webhooks import Hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.queue_and_task_controls import EVERY

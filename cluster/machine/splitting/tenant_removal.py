@@ -25,7 +25,7 @@ from cluster.machine.durable.table import PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import AskedTopics, Backlogs
 from cluster.machine.effects import new_effects
 from cluster.machine.event_rules import Rules
-from cluster.machine.hooks import Hooks
+from cluster.machine.incoming_webhooks import Hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.has_side_table_entries import have_side_data
 from cluster.machine.jobs.keys.outbox_deduplication import Relays

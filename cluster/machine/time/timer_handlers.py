@@ -26,7 +26,7 @@ from cluster.machine.jobs.storage.operations import DUE_HANDLERS
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import table as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
-from cluster.machine.published_events import PREFIX as EVENT
+from cluster.machine.published_event_table import PREFIX as EVENT
 from cluster.machine.schedules.overlap import stop_overdue, ticks_due
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import (

@@ -12,8 +12,8 @@ from cluster.machine.durable.wakeups import deliver_event
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_10, LEVEL_12
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, KeyRecord
-from cluster.machine.published_events import PREFIX as EVENT
-from cluster.machine.published_events import Event, MakeRoomForEvent, PublishEvent, SendEvent
+from cluster.machine.published_event_table import PREFIX as EVENT
+from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.step_ending import complete

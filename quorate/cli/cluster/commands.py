@@ -19,7 +19,7 @@ from ..output import (
     print_rows,
     wants_json,
 )
-from . import region_failover
+from . import standby_region
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -78,7 +78,7 @@ def add(verbs: Commands) -> None:
             action="store_true",
             help="remove the node even if finished jobs that only it has are lost",
         )
-    region_failover.add(verbs)
+    standby_region.add(verbs)
     _add_upgrade(verbs)
     backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
     busy = ask(verbs, "overload", run_overload, "show or set the leader's load shedding stage")

@@ -37,7 +37,7 @@ from ..output import (
 )
 from ..progress import progress
 from ..undo import bulk_undo_hint, undo_hint, undo_hint_after_interrupt
-from . import steps
+from . import saved_steps
 from .job_options import (
     NOTES,
     metadata_option,
@@ -120,8 +120,8 @@ def add(verbs: Commands) -> None:
     retry.add_argument(
         "--release", help="with job ids: retry on workers of this release (default: any release)"
     )
-    steps.failed_steps_option(retry)
-    steps.add(verbs)
+    saved_steps.failed_steps_option(retry)
+    saved_steps.add(verbs)
     _add_clone(verbs)
     change = leaf(verbs, "change", run_change, "change a job before it runs")
     for parser in (show, logs, timeline, why, change):
@@ -285,7 +285,7 @@ async def _act_on_all(
                 f"batch were refused: {refused[0]['detail']}"
             )
         elif verb == "retry" and not more:
-            steps.explain_refusals(refused)
+            saved_steps.explain_refusals(refused)
 
 
 def run_cancel(args: argparse.Namespace) -> int:
@@ -298,7 +298,7 @@ def run_retry(args: argparse.Namespace) -> int:
     if args.from_step is not None:
         names = [*FILTERS["retry"], *NOTES]
         is_filter = any(getattr(args, name.replace("-", "_")) for name in names)
-        return steps.retry_from(args, "" if is_filter else args.from_step)
+        return saved_steps.retry_from(args, "" if is_filter else args.from_step)
     if args.release is not None and not args.ids:
         raise UsageError("--release works only when you retry jobs by id, not with a filter")
     return _act(args, "retry", "retried")
@@ -324,7 +324,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
             raise UsageError(f"the value of --older-than is invalid: {error}") from None
     if args.dry_run or (verb == "cancel" and wanted and is_watched(args)):
         body: dict[str, Any] = {"filter": wanted} if wanted else {"ids": args.ids}
-        body |= {"dry_run": True, **steps.failed_steps_of(args)}
+        body |= {"dry_run": True, **saved_steps.failed_steps_of(args)}
         answer = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
         count, more = len(answer["items"]), answer["more"]
         jobs = f"{'more than ' * more}{counted(count, 'job')}"
@@ -335,7 +335,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
     if wanted:
         result: dict[str, Any] = {"count": 0}
         with progress(lambda: undo_hint_after_interrupt(result.get("undo"))) as report_progress:
-            chosen = {"filter": wanted, **steps.failed_steps_of(args)}
+            chosen = {"filter": wanted, **saved_steps.failed_steps_of(args)}
             with_client(
                 args, lambda client: _act_on_all(client, verb, chosen, result, report_progress)
             )
@@ -347,7 +347,7 @@ def _act(args: argparse.Namespace, verb: str, past: str) -> int:
         return 0
 
     asked = release_of(args) if verb == "retry" else None
-    asked = {**(asked or {}), **steps.failed_steps_of(args)} or None
+    asked = {**(asked or {}), **saved_steps.failed_steps_of(args)} or None
 
     async def act_on_each(client: Client) -> int:
         from ...clients import payloads

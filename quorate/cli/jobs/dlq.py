@@ -14,7 +14,7 @@ from ..output import complain, counted, print_done
 from ..progress import progress
 from ..undo import bulk_undo_hint, undo_hint_after_interrupt
 from .job_options import metadata_option
-from .steps import explain_refusals, failed_steps_of, failed_steps_option
+from .saved_steps import explain_refusals, failed_steps_of, failed_steps_option
 
 if TYPE_CHECKING:
     from ...clients.client import Client

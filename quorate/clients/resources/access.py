@@ -19,7 +19,7 @@ from ...wire.api_keys import (
     Role,
     RotateRequest,
 )
-from ...wire.sign_on import Grant, SignOn, SignOnView
+from ...wire.oidc_issuers import Grant, SignOn, SignOnView
 from ...wire.tenants import EncryptionAnswer, EncryptionRequest, Quotas, TenantView
 from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds

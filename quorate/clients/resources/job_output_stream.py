@@ -10,7 +10,7 @@ import msgspec
 
 from ..current_job import waiting_for_others
 from ..response_types import JobView
-from .job_event_stream import EventCursor, events_of
+from .job_progress_stream import EventCursor, events_of
 
 if TYPE_CHECKING:
     from ...wire.durable import Name

@@ -21,7 +21,7 @@ from ..pagination import walk
 from ..response_types import read
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
 from .base import Resource, seconds_for
-from .job_event_stream import JobEvent, follow
+from .job_progress_stream import JobEvent, follow
 
 CANCELLED = "cancelled"
 

@@ -24,11 +24,11 @@ from .cleanup import clean
 from .criteria import holds
 from .drill_context import DrillContext, Options
 from .failover import Failover
-from .region_failover import RegionFailover, Switchover
 from .report import Report, StepRecord, verdict
 from .running_drill_marker import announce, until_withdrawn
 from .step import Step
 from .submit_and_sample_jobs import stay_in_cell
+from .switchover_and_failover import RegionFailover, Switchover
 from .worker_loss import WorkerLoss
 
 ProgressPrinter = Callable[[str], None]

@@ -17,7 +17,7 @@ from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave,
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import rate_of
-from cluster.machine.published_events import SendEvent
+from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec
 from tests import nightly
 

@@ -11,7 +11,7 @@ from tenants_rig import Tenants
 
 from cluster.machine.event_rules import PutRule, Rule
 from cluster.machine.feature_level_support import LEVEL_11
-from cluster.machine.hooks import Hook, PutHook
+from cluster.machine.incoming_webhooks import Hook, PutHook
 from quorate.wire.parsing.job_fields import TAGS_MAX
 
 HEADS: dict[str, dict[str, Any]] = {

@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.machine import published_events
+from cluster.machine import published_event_table
 
 
 async def rule(api: Api, name: str, event: str, **fields: Any) -> None:
@@ -90,8 +90,8 @@ async def test_a_repetition_is_answered_though_the_queue_is_full(api: Api) -> No
 async def test_an_event_that_cannot_be_kept_starts_nothing(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(published_events, "EVENTS_MAX", 1)
-    monkeypatch.setattr(published_events, "EVENTS_SHARE", 1)
+    monkeypatch.setattr(published_event_table, "EVENTS_MAX", 1)
+    monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 1)
     await rule(api, "book", "*")
     assert len(await started(api, "a", 1)) == 1
     refused = await api("POST", "/v1/events/b", {})

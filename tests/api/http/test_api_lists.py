@@ -241,7 +241,7 @@ async def test_stats_of_many_queues_are_those_of_few(api, monkeypatch):
     for queue in ("a", "b", "b"):
         await api.submit(queue=queue)
     few = await api.get("/v1/stats")
-    monkeypatch.setattr("cluster.api.nodes.stats.QUEUES_MANY", 1)
+    monkeypatch.setattr("cluster.api.nodes.counts_and_metrics.QUEUES_MANY", 1)
     assert await api.get("/v1/stats") == await api.get("/stats") == few
     assert (few["queue_length"], few["queues"]["b"]["ready"]) == (3, 2)
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from cluster.actors.workers import stream_chunks as pieces
-from cluster.api.jobs import job_event_stream
+from cluster.api.jobs import job_progress_stream
 from cluster.machine.commands import ReleaseJobs
 from quorate.wire.frames.from_worker import PiecesItem
 
@@ -70,8 +70,8 @@ async def test_readers_go_on_where_they_were_and_hear_of_what_is_gone(api, node,
 
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, node, monkeypatch):
-    monkeypatch.setattr(job_event_stream, "LATE_SECONDS", 0.1)
-    cut_off, run = asyncio.Event(), job_event_stream.EventWriter.run
+    monkeypatch.setattr(job_progress_stream, "LATE_SECONDS", 0.1)
+    cut_off, run = asyncio.Event(), job_progress_stream.EventWriter.run
 
     async def observed_run(self, view):
         try:
@@ -80,7 +80,7 @@ async def test_a_reader_who_takes_nothing_is_cut_off_and_holds_up_nobody(api, no
             if self.limit.expired():
                 cut_off.set()
 
-    monkeypatch.setattr(job_event_stream.EventWriter, "run", observed_run)
+    monkeypatch.setattr(job_progress_stream.EventWriter, "run", observed_run)
     job_id, worker = int(await api.submit()), await api.worker()
     await worker.take()
     path, text = f"/v1/jobs/{job_id}/events", b'"%b"' % (b"x" * 200_000)

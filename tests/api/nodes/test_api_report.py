@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api.nodes.finished_job_report import _notes, as_text
+from cluster.api.nodes.outcome_and_cost_report import _notes, as_text
 from cluster.history import pruning_and_merging as upkeep
 from cluster.history.hourly_and_daily_totals import Total
 from cluster.machine.workers.attempt_cost import Spent

@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api
 from tenants_rig import Tenants
 
-from cluster.machine import published_events
+from cluster.machine import published_event_table
 from cluster.machine.durable import event_retention as retention
 
 APPROVAL = {"id": "ok", "wait_for": {"event": "approved", "consume": True}}
@@ -83,7 +83,7 @@ async def test_events_and_their_jobs_count_under_quotas(
 @pytest.mark.parametrize(
     ("module", "limit", "words"),
     [
-        (published_events, "BYTES", "limit of 3,900 bytes of events,"),
+        (published_event_table, "BYTES", "limit of 3,900 bytes of events,"),
         (retention, "BYTES", "limit of 3,900 bytes of events that durable functions"),
     ],
 )
@@ -104,8 +104,8 @@ async def test_the_tenant_over_its_share_is_refused_before_any_job_starts(
 async def test_an_event_that_a_step_consumes_needs_no_room(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(published_events, "EVENTS_MAX", 0)
-    monkeypatch.setattr(published_events, "EVENTS_SHARE", 0)
+    monkeypatch.setattr(published_event_table, "EVENTS_MAX", 0)
+    monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 0)
     await api("POST", "/v1/workflows", {"name": "f", "steps": [APPROVAL]})
     assert (await send(api, "approved", 1, "first")).json["delivered"] == 1
     assert "0 event names" in (await send(api, "approved", 1, "second")).json["detail"]

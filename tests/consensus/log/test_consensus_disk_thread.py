@@ -15,8 +15,8 @@ from crash_rig import Rig
 
 from chaos.sim.disk import MemoryStorage
 from cluster.consensus.log import disk_writer_thread as disk_module
+from cluster.consensus.log.binary_format import BASE, ENTRY, hard_state, record
 from cluster.consensus.log.disk_writer_thread import DiskThread
-from cluster.consensus.log.records import BASE, ENTRY, hard_state, record
 from cluster.consensus.log.segments import Batch
 
 

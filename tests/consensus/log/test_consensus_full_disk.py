@@ -15,8 +15,8 @@ from crash_rig import Rig
 from chaos.sim.disk import MemoryStorage, Nothing
 from cluster.consensus import DISK_FULL, Consensus, ProposalOutcome, Role
 from cluster.consensus.io_interfaces import RealHost
+from cluster.consensus.log.binary_format import BASE, ENTRY, hard_state, record
 from cluster.consensus.log.disk_writer_thread import DiskThread, GroupCommit
-from cluster.consensus.log.records import BASE, ENTRY, hard_state, record
 from cluster.consensus.log.segments import Batch, DiskFullError
 from cluster.consensus.network.message_format import (
     Append,

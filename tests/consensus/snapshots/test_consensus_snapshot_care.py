@@ -13,8 +13,8 @@ from consensus_helpers import SMALL, ListMachine, TestNode, entries, running, un
 
 from chaos.sim.disk import MemoryStorage
 from cluster.consensus import SnapshotError
+from cluster.consensus.log.binary_format import BASE, ENTRY, HARD_STATE, record
 from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.log.records import BASE, ENTRY, HARD_STATE, record
 from cluster.consensus.log.recovery import Recovered
 from cluster.consensus.log.segments import Batch, SegmentFiles
 from cluster.consensus.network.message_format import FrameDecoder, SnapshotReply, encode_frame

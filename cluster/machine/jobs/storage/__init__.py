@@ -5,11 +5,11 @@ jobs from one submission, or in a `Slice` of jobs that started together on one w
 slices store columns to save memory and time. A job gets its own row when something happens to it
 alone.
 
-The modules `blocks`, `slices` and `paged_dict` are private to this package. Other code uses:
+The modules `blocks`, `slices` and `sharded_id_dict` are private to this package. Other code uses:
 
 * `table` to read jobs: `jobs[id]`, or `find` and `entries`, which return a `JobEntry` for one or
   more similar jobs. To change a job, get its row from `State.mutable_job`.
-* `operations` to create, wake and discard jobs, and `starting` to start their attempts.
+* `operations` to create, wake and discard jobs, and `attempt_start` to start their attempts.
 * `bulk_fast_paths` only to decorate the plain functions that complete, cancel and restore jobs.
 * `waiting_job_ranges` to queue and take waiting jobs, `listing` to search them, and `snapshot` to
   store them. `snapshot_columns` has the types of the stored records.

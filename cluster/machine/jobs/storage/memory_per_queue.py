@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.sorted_dict import Search
+from cluster.machine.base.dict_with_sorted_index import Search
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

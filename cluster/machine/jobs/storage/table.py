@@ -13,9 +13,9 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.jobs.lifecycle import RUNNING, SCHEDULED
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.paged_dict import PAGE_BITS, Pages, UnorderedJobs
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.running_jobs import StartedJobs
+from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS, Pages, UnorderedJobs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE, TimerGroup, Timers
 

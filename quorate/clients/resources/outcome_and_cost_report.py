@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...wire.finished_job_report import By, Order, ReportAnswer, ReportRow, Span
+from ...wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
 from .base import Resource
 
 __all__ = ["By", "Order", "ReportAnswer", "ReportRow", "Reports", "Span"]

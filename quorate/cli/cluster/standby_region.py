@@ -150,7 +150,7 @@ async def run_failover(client: Client, args: Namespace) -> Shown:
 
 async def run_lease(client: Client, args: Namespace) -> Shown:
     """Runs `quorate cluster lease`."""
-    from ...clients.region_failover import client_of, node_views
+    from ...clients.switchover_and_failover import client_of, node_views
 
     try:
         period = 0.0 if args.period == "off" else seconds(args.period)
@@ -222,7 +222,7 @@ def run_lost(args: Namespace) -> int:
 
 async def _failover_arguments(client: Client) -> list[str]:
     """Returns the cluster's past failovers, as arguments for the replay."""
-    from ...clients.region_failover import node_views
+    from ...clients.switchover_and_failover import node_views
 
     newest = max((await node_views(client)).values(), key=lambda view: view.get("generation", 0))
     regions = newest.get("regions") or {}

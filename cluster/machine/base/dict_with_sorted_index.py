@@ -22,7 +22,7 @@ ITEMS_PER_YIELD = 500
 PENDING_MIN = 1_000  # pending changes that are tolerated, however small the table is
 
 
-class Ordered(dict[K, V]):
+class PaginatedDict(dict[K, V]):
     """A dict that can also iterate in key order. Modify it only with `table[key] = row`, `del` and
     `pop`. Ordinary iteration is in insertion order."""
 
@@ -77,7 +77,7 @@ class Ordered(dict[K, V]):
         return keys
 
 
-def settle(tables: Collection[Ordered[Any, Any]]) -> Search[None]:
+def settle(tables: Collection[PaginatedDict[Any, Any]]) -> Search[None]:
     """Bring the indexes of all these tables up to date. One may change while another is updated."""
     while not all(table.is_settled for table in tables):
         for table in tables:
@@ -85,7 +85,7 @@ def settle(tables: Collection[Ordered[Any, Any]]) -> Search[None]:
 
 
 def names_after(
-    tables: Collection[Ordered[str, Any]],
+    tables: Collection[PaginatedDict[str, Any]],
     place: str,
     limit: int,
     beginnings: Iterable[str] = ("",),

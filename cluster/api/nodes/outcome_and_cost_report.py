@@ -28,7 +28,7 @@ from cluster.machine.access import views
 from cluster.machine.jobs.created_by_tag import MARK_START
 from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, micros
 from cluster.vitals.throttle_background_threads import ThreadThrottle
-from quorate.wire.finished_job_report import By, Order, ReportAnswer, ReportRow, Span
+from quorate.wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
 
 routes = Routes("stats")
 

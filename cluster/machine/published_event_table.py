@@ -1,7 +1,7 @@
 """Named events that clients publish and that workflow steps wait for.
 
 Waiting steps are notified in the event's own log entry. The last event of each name is kept until
-it expires, for steps that start waiting later.
+it expires, for steps that start waiting later. The reducers are in `workflows/event_delivery.py`.
 """
 
 from __future__ import annotations

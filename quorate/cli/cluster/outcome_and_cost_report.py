@@ -6,7 +6,7 @@ from __future__ import annotations
 import argparse
 from typing import get_args
 
-from ...wire.finished_job_report import By, Order, Span
+from ...wire.outcome_and_cost_report import By, Order, Span
 from ..options import command, option, with_client
 from ..output import complain, money, print_csv, print_rows, wants_json
 
